@@ -26,9 +26,9 @@ Start the script with ``seamark run --standalone --nproc-per-node 4 train.py``. 
 
 Public are the names of this package, and these modules: autorestart, checkpoints, fault_tolerance, inprocess (with the
 modules that it exports), integrations.accelerate, integrations.lightning, integrations.torchtitan,
-integrations.transformers, and torchft (with its modules). The homes of exported names stay too: listener, live.live,
-manager, preemption, runtime_config, sections, shard_dataset and sharding. All other modules are internal, and may
-change with any release.
+integrations.transformers, and torchft (with its modules). The modules that define exported names also keep their paths:
+listener, live.live, manager, preemption, runtime_config, sections, shard_dataset and sharding. All other modules are
+internal, and may change with any release.
 
 Importing this package imports neither torch nor ZeroMQ. Each part is loaded when it is first used.
 """

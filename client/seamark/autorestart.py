@@ -4,8 +4,8 @@
 
     fork_and_monitor()  # the first statement, before torch is imported
 
-The process that calls it becomes a monitor, which never imports torch. It forks a child, and the child goes on with the
-script. If the child fails, the monitor forks another one, which joins the running job again.
+The process that calls it becomes a monitor, which never imports torch. It forks a child, and the child runs the rest of
+the script. If the child fails, the monitor forks another one, which joins the running job again.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ def fork_and_monitor(
     agent is the monitor.
 
     Args:
-        restart_delay: seconds.
+        restart_delay: the initial delay before a restart, in seconds.
         clean_exit_codes: exit codes besides 0 after which nothing is started again.
-        max_restarts: restarts, at most; None for no limit other than the one above. After the last one the other ranks
-            go on without this one.
+        max_restarts: the maximum number of restarts; None for no limit other than the one above. Once they are used up,
+            the other ranks continue without this rank.
         insecure: allow unencrypted connections between hosts, on a network that you trust. ``SEAMARK_INSECURE=1`` does
             the same.
 
@@ -63,8 +63,8 @@ def fork_and_monitor(
             elsewhere.
 
     Raises:
-        MonitorError: torch is already imported, a thread already runs, the environment lacks a variable, or the host a
-            system call.
+        MonitorError: torch is already imported, another thread is running, an environment variable is missing, or the
+            host lacks a required system call.
         ValueError: ``restart_delay`` or ``max_restarts`` is negative.
     """
     if names.ADDRESS in os.environ:
@@ -84,13 +84,13 @@ def fork_and_monitor(
 def _check_can_fork() -> None:
     if "torch" in sys.modules:
         raise MonitorError(
-            "torch is imported already, and a process that has it must not fork: make fork_and_monitor() "
-            "the first statement of the script, before `import torch`"
+            "torch is imported already, and forking after that is unsafe: make fork_and_monitor() the first "
+            "statement of the script, before `import torch`"
         )
     threads = len(os.listdir("/proc/self/task"))
     if threads > 1:
         raise MonitorError(
-            f"{threads} threads run already, and a fork keeps only one: make fork_and_monitor() the first "
-            "statement of the script, before anything that starts a thread (numpy does, unless "
-            "OPENBLAS_NUM_THREADS=1)"
+            f"{threads} threads are already running, and only the calling thread survives a fork: make "
+            "fork_and_monitor() the first statement of the script, before anything that starts a thread (numpy does, "
+            "unless OPENBLAS_NUM_THREADS=1)"
         )

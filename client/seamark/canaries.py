@@ -1,4 +1,4 @@
-"""A running process of release 0.2.0 imports this path after an upgrade."""
+"""Compatibility alias for ``worker_page``, which running 0.2.0 processes import from here after an upgrade."""
 
 from seamark._worker.canaries import worker_page
 

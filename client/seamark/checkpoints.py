@@ -7,15 +7,15 @@
 The checkpoint of step 42 is two files: ``step_00000042.pt``, written by `torch.save`, and its marker
 ``step_00000042.done`` with the size, SHA-256 and time of the first. The marker proves that the ``.pt`` is Seamark's.
 Even after a SIGKILL or a power failure, each ``.pt`` that Seamark wrote has its marker, and was complete when it got
-its name. A ``.pt`` without a marker belongs to another program and is not touched.
+its final name. A ``.pt`` without a marker belongs to another program and is not touched.
 
 To achieve this, `save` works in this order:
 
 1. write both files in a hidden directory that Seamark has created and signed, and fsync them;
-2. give the marker its name, fsync the directory, give the ``.pt`` its name, fsync the directory;
+2. move the marker into place, fsync the directory, move the ``.pt`` into place, fsync the directory;
 3. remove the ``.pt`` files that are too old, fsync the directory, remove their markers.
 
-A file gets its name without replacing another one. Readers ignore a marker without its ``.pt``.
+Moving a file into place never overwrites another file. Readers ignore a marker without its ``.pt``.
 
 Only one process at a time may write a directory; any number may read it. A save locks its files (flock) until it is
 done, and the kernel releases the locks of a killed process. So `clean` can tell what a killed save has left from what

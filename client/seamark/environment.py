@@ -1,4 +1,4 @@
-"""A running process of release 0.2.0 imports this path after an upgrade."""
+"""Aliases for environment variable names that running 0.2.0 processes import from here after an upgrade."""
 
 from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 

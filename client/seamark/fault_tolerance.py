@@ -1,9 +1,9 @@
-"""The ``RankMonitorClient`` of NVRx, by which a training loop reports heartbeats and sections to its node's agent.
+"""An NVRx-compatible ``RankMonitorClient``, which reports heartbeats and sections to the node's agent.
 
     import seamark.fault_tolerance as fault_tolerance
 
-Within a function under ``seamark.Wrapper``, only the wrapper's timeouts count, and a hanging job restarts in process.
-Without the wrapper, NVRx's default timeouts or the calculated ones count, and the agent ends a rank that hangs.
+Within a function under ``seamark.Wrapper``, only the wrapper's timeouts apply, and a hanging job restarts in process.
+Without the wrapper, NVRx's default timeouts or the calculated ones apply, and the agent kills a rank that hangs.
 """
 
 from __future__ import annotations
@@ -36,29 +36,30 @@ from seamark._worker.progress import Phase, ProgressPage, Timeouts
 from seamark.sections import section
 
 FIRST_HEARTBEAT = 3_600.0
-"""Seconds until the first heartbeat."""
+"""The default timeout for the first heartbeat, in seconds."""
 NEXT_HEARTBEAT = 2_700.0
-"""Seconds from one heartbeat to the next."""
+"""The default timeout between two heartbeats, in seconds."""
 GRACE = 5.0
 """Seconds between SIGTERM and SIGKILL."""
 NEVER = 1e9
 
 NO_LIMIT_OUT_OF_SECTION = (
-    "RankMonitorClient does not limit the time between two sections, as NVRx would: to find a hang there, put that "
+    "RankMonitorClient does not limit the time between two sections, unlike NVRx: to detect a hang there, put that "
     "code into a section, too, or send heartbeats"
 )
 TOO_EARLY = (
-    "RankMonitorClient has seen too little since the script loaded its checkpoint, and calculates no timeouts now: "
-    "a hang may last until the default timeout, 45 minutes for heartbeats and no limit for sections"
+    "RankMonitorClient has measured too few heartbeats or sections since the script loaded its checkpoint, so it "
+    "calculates no timeouts now: a hang may last until the default timeout (45 minutes for heartbeats, no limit for "
+    "sections)"
 )
 WRAPPED = (
-    "the timeouts that RankMonitorClient has calculated do not count within a wrapped function: "
-    "use Wrapper(timeout_safety_factor=5.0)"
+    "the timeouts that RankMonitorClient has calculated do not apply within a wrapped function: use "
+    "Wrapper(timeout_safety_factor=5.0)"
 )
 
 
 class RankMonitorClientError(Exception):
-    """The client was used in the wrong order, or outside of a job; the message says what to do."""
+    """Raised when `RankMonitorClient` methods are called in the wrong order or outside a job."""
 
 
 class RankMonitorClient:
@@ -72,7 +73,7 @@ class RankMonitorClient:
         """The timeouts that were calculated or loaded."""
         self._has_sections = self._has_heartbeats = False
         self._is_resumed = False
-        """Whether the script has loaded a state."""
+        """Whether the script has called ``load_state_dict``."""
 
     @property
     def is_initialized(self) -> bool:
@@ -123,7 +124,7 @@ class RankMonitorClient:
             self._page = None
 
     def send_heartbeat(self) -> None:
-        """Report a step of the training. This takes microseconds."""
+        """Sends a heartbeat to report that a training step has run. This takes microseconds."""
         self._watched().ping()
         self._durations.heartbeat(time.monotonic())
         if not self._has_heartbeats:
@@ -162,10 +163,11 @@ class RankMonitorClient:
         only raise the timeout. The first heartbeat of a restarted process still has an hour or more.
 
         Returns:
-            Whether it was set: False if no rank has sent two heartbeats.
+            True if the timeout was set, or False if no rank has sent two heartbeats.
 
         Raises:
-            RankMonitorClientError: instead of False, unless ``skip_if_not_ready`` is set or a state was loaded.
+            RankMonitorClientError: no rank has sent two heartbeats, ``skip_if_not_ready`` is False, and
+                ``load_state_dict`` was not called.
         """
         self._watched()
         return self._calculate(self._longest(), {FIRST, NEXT}, skip_if_not_ready)
@@ -196,7 +198,7 @@ class RankMonitorClient:
         return self._calculate(longest, kinds, skip_if_not_ready)
 
     def _longest(self) -> dict[Kind, float]:
-        """The longest durations of all ranks, so that all ranks set equal timeouts."""
+        """Returns the maximum of each measured duration across ranks, so that all ranks set equal timeouts."""
         mine = self._durations.longest(time.monotonic())
         distributed = sys.modules.get("torch.distributed")
         if distributed is None or not distributed.is_initialized():
@@ -241,7 +243,10 @@ class RankMonitorClient:
         self._set_timeouts()
 
     def _set_timeouts(self) -> None:
-        """Tell the agent. It ends a late rank at once, because only the wrapper could interrupt it."""
+        """Publishes the timeouts to the agent, unless a wrapper has set its own.
+
+        The agent terminates a rank as soon as it times out, because only the wrapper could interrupt it.
+        """
         if self._page is None or self._page.wrapped:
             return
         limit, first = NEVER, max(FIRST_HEARTBEAT, self._calculated.get(FIRST, 0.0))
@@ -253,7 +258,7 @@ class RankMonitorClient:
 
     def _watched(self) -> ProgressPage:
         if self._page is None:
-            raise RankMonitorClientError("this rank is not watched: call init_workload_monitoring() first")
+            raise RankMonitorClientError("monitoring is not active on this rank: call init_workload_monitoring() first")
         return self._page
 
 

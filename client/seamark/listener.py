@@ -1,4 +1,4 @@
-"""``seamark.FailureListener``: the failures of a job, each delivered once.
+"""``seamark.FailureListener``, which delivers each failure event of a job exactly once.
 
     with seamark.FailureListener(job="train") as listener:
         for failure in listener:
@@ -34,19 +34,19 @@ class FailureListener:
 
     Args:
         lighthouse: the lighthouse's address for requests, ``tcp://HOST:PORT``; by default
-            ``$SEAMARK_LIGHTHOUSE_ADDRESS``, or your own suite on this host.
-        events: the address of its published events; by default ``$SEAMARK_LIGHTHOUSE_EVENTS``, or your own suite.
+            ``$SEAMARK_LIGHTHOUSE_ADDRESS``, or your own cluster on this host.
+        events: the address of its published events; by default ``$SEAMARK_LIGHTHOUSE_EVENTS``, or your own cluster.
         job: the only job to listen to; None for all.
         group: the only group to listen to, ``"ranks"`` or ``"replicas"``; None for both.
         include_current: first deliver the failures whose members have not come back yet.
-        recoveries: also deliver it when a member comes back.
+        recoveries: also deliver a ``RecoveredEvent`` when a failed member rejoins.
         on_failure: called with each delivery at once, on the thread that receives for all listeners of this process. It
             must return quickly, because no listener receives meanwhile. Its exceptions are logged. With a callback you
             can't iterate.
         queue_size: how many deliveries can wait for the consumer. Further ones are counted in an ``EventsLost``.
 
     Raises:
-        ValueError: an address is missing or can't be used, ``queue_size`` is less than 1, or the suite's keys
+        ValueError: an address is missing or can't be used, ``queue_size`` is less than 1, or the cluster's keys
             (``$SEAMARK_SECURITY_KEYS``) can't be used.
     """
 
@@ -120,13 +120,16 @@ class FailureListener:
         """
         self._check_caller()
         if self._has_callback:
-            raise RuntimeError("this FailureListener calls on_failure: make one without it to iterate")
+            raise RuntimeError(
+                "this FailureListener calls on_failure for each event, so it can't be iterated: create one without "
+                "on_failure"
+            )
         return self._inbox.take(timeout)
 
     def close(self) -> None:
-        """Stop listening. A second call does nothing; a callback may call it.
+        """Stops listening. It is safe to call this repeatedly, or from a callback.
 
-        You can still take what was received before; then the iterator ends. ``on_failure`` is not called again.
+        Events that were already received can still be read; then the iterator ends. ``on_failure`` is not called again.
         """
         if os.getpid() != self._pid:
             # In a forked child the connection belongs to the parent.
@@ -137,10 +140,13 @@ class FailureListener:
     def _check_caller(self) -> None:
         if os.getpid() != self._pid:
             raise RuntimeError(
-                f"this FailureListener belongs to process {self._pid}, which forked this one: make another one here"
+                f"this FailureListener belongs to process {self._pid}, which forked this one: create a new listener "
+                "after the fork"
             )
         if self._subscription.is_calling:
-            raise RuntimeError("no listener receives anything while on_failure runs: don't wait for one there")
+            raise RuntimeError(
+                "no listener receives events while on_failure runs: don't wait for an event inside the callback"
+            )
 
 
 def _check(name: str, address: str, variable: str) -> None:

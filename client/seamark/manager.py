@@ -11,8 +11,8 @@ The interface is that of torchft's Manager, so a training loop needs only anothe
         if manager.should_commit():
             optimizer.step()
 
-A replica group that missed a step which another one committed heals: it loads the state of that one before it takes
-part again. So two replica groups at the same step have equal parameters. They may commit a step at different moments.
+A replica group that has missed a committed step heals: it loads the state of an up-to-date group before it participates
+again. So two replica groups at the same step have equal parameters. They may commit a step at different moments.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ __all__ = ["CommitFailures", "HealingError", "ManagedWork", "Manager", "ManagerE
 log = logging.getLogger(__name__)
 
 CUT_TIMEOUT = 1.0
-"""Seconds that collectives have to end once their connections are cut; usually they need milliseconds."""
+"""Seconds to wait for collectives to fail after their connections are shut down. They usually need milliseconds."""
 WITHDRAW_TIMEOUT = 10.0
 """Seconds that a commit waits for a replica group that still fetches the state of the step before."""
 
@@ -81,7 +81,10 @@ class CommitFailures(RuntimeError):
 
 
 class ManagedWork:
-    """The work of one ``Manager.allreduce``. It never raises: the manager keeps its errors for ``should_commit``."""
+    """The work handle returned by ``Manager.allreduce``.
+
+    It never raises: the manager records errors for ``should_commit``.
+    """
 
     def __init__(self, future: torch.futures.Future[Any]) -> None:
         self._future = future
@@ -106,8 +109,8 @@ class Manager:
 
     Args:
         pg: the process group across replica groups; Gloo by default.
-        load_state_dict: loads, to heal, what another replica group's ``state_dict`` returned.
-        state_dict: returns tensors and plain data. It is called while no optimizer step runs.
+        load_state_dict: called during healing with the result of another replica group's ``state_dict``.
+        state_dict: returns the training state as tensors and plain data. It is never called during an optimizer step.
         min_replica_size: the smallest number of replica groups that form a quorum.
         replica_id: the name of this replica group, equal on all its ranks and after a restart; random if None.
         rank, world_size: within the replica group; RANK and WORLD_SIZE if None.
@@ -115,23 +118,23 @@ class Manager:
         use_async_quorum: ask for the quorum during the forward pass. Then a group that heals misses that step.
         store_addr, store_port: the TCPStore of this replica group; MASTER_ADDR and MASTER_PORT if None. A replica group
             of one rank starts its own if there is none.
-        lighthouse_addr: ``tcp://HOST:PORT``; if None, SEAMARK_LIGHTHOUSE_ADDRESS, or your own suite on this host.
+        lighthouse_addr: ``tcp://HOST:PORT``; if None, SEAMARK_LIGHTHOUSE_ADDRESS, or your own cluster on this host.
         lighthouse_heartbeat_interval_seconds: the time between two heartbeats.
         lighthouse_join_timeout_seconds: how long a quorum waits for a replica group that sends heartbeats but does not
             join; if None, the lighthouse's join timeout.
         timeout: for collectives. quorum_timeout: for ``start_quorum``. connect_timeout: to reach stores and managers.
-        init_sync: at step 0 all replica groups load the state of one.
+        init_sync: at step 0 all replica groups load the state of the same group.
         max_retries: how many steps in a row may fail to commit; None for any number.
-        job: the name of this training at the lighthouse, equal for all its replica groups.
+        job: the name of this run at the lighthouse, equal for all its replica groups.
         hostname: this host's address for other hosts; by default the one on the route to the lighthouse.
 
     Raises:
-        ValueError: an argument is missing or contradicts another one, or the suite's keys (SEAMARK_SECURITY_KEYS) can't
-            be used; the message says which.
+        ValueError: an argument is missing or contradicts another one, or the cluster's keys (SEAMARK_SECURITY_KEYS)
+            can't be used; the message says which.
     """
 
     _waits_for_minimum = True
-    """Whether fewer than ``min_replica_size`` groups form no quorum. If not, they form one and commit nothing."""
+    """Whether a quorum requires ``min_replica_size`` groups. If False, smaller quorums form but commit no steps."""
 
     def __init__(
         self,
@@ -207,7 +210,7 @@ class Manager:
         self._error: Exception | None = None
         self._collectives = self._new_collectives()
         self._give_up_timer = threading.Timer(CUT_TIMEOUT, self._collectives.give_up)
-        """Runs after a member was lost."""
+        """Started when a member is lost, to abandon collectives that are still pending after ``CUT_TIMEOUT``."""
         self._future: concurrent.futures.Future[Quorum] | None = None
         self._closing_lock = threading.Lock()
         self._is_closed = False
@@ -218,11 +221,11 @@ class Manager:
         self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="seamark-quorum")
         self._manager_thread: ManagerThread | None = None
         self._cleanup = ExitStack()
-        """What ``shutdown`` closes, the last first."""
+        """The cleanup callbacks that ``shutdown`` runs, in reverse order."""
         try:
             self._connect(job, replica_id, host, lighthouse, lighthouse_heartbeat_interval_seconds)
         except BaseException:
-            # Also after a restart in process: heartbeats that go on would keep the name from the next Manager.
+            # Also after a restart in process: leftover heartbeats would keep the name from the next Manager.
             self.shutdown()
             raise
 
@@ -266,7 +269,10 @@ class Manager:
         self._page = introduce(self._context) if ADDRESS in os.environ else None
 
     def _let_go_of_script(self) -> None:
-        """Python never frees what daemon threads hold, and these functions hold the script's globals and open files."""
+        """Drops the user's state dict callbacks at interpreter exit.
+
+        They reference the script's globals and open files, and Python never frees objects held by daemon threads.
+        """
         self._state_dict = self._load_state_dict = None
 
     def _find_manager(self) -> str:
@@ -294,14 +300,15 @@ class Manager:
             allow_heal: whether a group that is behind loads the state of another one.
             shrink_only: admit only replica groups of the last quorum.
             timeout: for this call; ``quorum_timeout`` if None.
-            current_step: your own step count, if that is the one that counts. If it differs from the manager's, for
-                example after you loaded an older checkpoint, the manager takes the state for a different one, too.
+            current_step: your own step count, to override the manager's. If it differs from the manager's, for
+                example after you loaded an older checkpoint, the manager assumes that the training state was replaced
+                too.
             target_world_size: wait for this many replica groups, up to the join timeout, and for no more; 0 for no
                 target.
             target_min_world_size: replaces ``min_replica_size`` in this call.
 
         Returns:
-            The quorum. With ``use_async_quorum`` None: then ``wait_quorum`` returns it.
+            The quorum, or None with ``use_async_quorum``. In that case, get it from ``wait_quorum``.
 
         Raises:
             QuorumTimeout: there was no quorum in time. With ``use_async_quorum``, ``wait_quorum`` raises it.
@@ -453,7 +460,7 @@ class Manager:
     # --- collectives ---------------------------------------------------------------------------------------
 
     def allreduce(self, tensor: torch.Tensor, reduce_op: Any = None) -> ManagedWork:
-        """Average a tensor over the replica groups that take part, in place.
+        """All-reduces a tensor in place across the participating replica groups, averaging by default.
 
         After the first error of a step this does nothing any more, and the step will not be committed.
 
@@ -462,7 +469,7 @@ class Manager:
             reduce_op: a ``torch.distributed.ReduceOp``; the average if None.
 
         Raises:
-            ValueError: the tensor has whole numbers, so it can't hold an average.
+            ValueError: the tensor has an integer or boolean dtype, and the operation is an average.
         """
         averages = reduce_op is None or reduce_op == dist.ReduceOp.AVG
         if averages and not (tensor.is_floating_point() or tensor.is_complex()):
@@ -513,7 +520,10 @@ class Manager:
         return self._error
 
     def _on_failure(self, event: FailureEvent) -> None:
-        """A member was lost. Runs on the session's thread, because this rank may hang in a collective with it."""
+        """Aborts the process group and any state fetch if the failed member belongs to the current quorum.
+
+        Runs on the session's thread, because the main thread may be blocked in a collective with that member.
+        """
         quorum = self._quorum
         lost = event.failure
         if quorum is not None and any(
@@ -615,7 +625,7 @@ class Manager:
             if self._is_closed:
                 return
             self._is_closed = True
-        # On another thread: a restart in process could interrupt this one, and heartbeats would go on.
+        # On another thread: a restart in process could interrupt this one, and heartbeats would continue.
         closing = threading.Thread(target=self._cleanup.close, name="seamark-shutdown")
         closing.start()
         closing.join()

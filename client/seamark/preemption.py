@@ -1,4 +1,4 @@
-"""Saves a checkpoint when this host goes away, for example a preempted spot instance.
+"""Saves a checkpoint before this host shuts down, for example when a spot instance is preempted.
 
     seamark.on_preemption(lambda: seamark.checkpoints.save("ckpt", step, state()))
 

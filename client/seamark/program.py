@@ -1,4 +1,4 @@
-"""``python -m seamark.program PROGRAM ARGUMENTS``: a worker becomes a program of any kind.
+"""``python -m seamark.program PROGRAM ARGUMENTS``: execs an arbitrary program in a worker process.
 
 ``seamark run`` starts its workers in this way for ``--no-python``, and for a command such as ``accelerate launch``. The
 process stays the same, so that its agent still watches it.
@@ -16,19 +16,19 @@ from seamark._base.environment import AUTO_RESUME, CHOSEN_THREADS, COMMAND, MEMO
 from seamark._worker.progress import PROGRESS_FD
 
 NOT_FOUND = 127
-"""The exit code of a shell for the same mistake."""
+"""The exit code if the program can't be run, which matches a shell's "command not found"."""
 OF_A_RANK = (
     "RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE",
     "ROLE_WORLD_SIZE", "ROLE_NAME", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS",
     "TORCHELASTIC_USE_AGENT_STORE", MEMORY_FD, PROGRESS_FD,
 )  # fmt: skip
-"""By these a launcher would take itself for a rank, and start no others."""
+"""Per-rank environment variables. A launcher that saw them would assume that it is a rank and start no workers."""
 BEYOND_SHELLS = 100
-"""A shell script may use the descriptors with lower numbers for its own files."""
+"""The lowest file descriptor to pass to a command. Shell scripts may use lower numbers for their own files."""
 
 
 def command_environment(env: Mapping[str, str]) -> dict[str, str]:
-    """The variables of a command that starts its own ranks, given those of its worker."""
+    """Derives the environment for a launcher command, which starts its own ranks, from the worker's environment."""
     is_chosen = env.get("OMP_NUM_THREADS") == env.get(CHOSEN_THREADS)
     left_out = {*OF_A_RANK, *(["OMP_NUM_THREADS"] if is_chosen else [])}
     node = {"NODE_RANK": env["GROUP_RANK"], "NNODES": env["GROUP_WORLD_SIZE"]}
@@ -36,7 +36,7 @@ def command_environment(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def main(argv: list[str]) -> None:
-    """Replaces this process by the program; it returns only by an exit."""
+    """Replaces this process with the program in ``argv``, or exits with code 127 if that fails."""
     # Python ignores these signals, and a program would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)

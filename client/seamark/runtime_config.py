@@ -22,26 +22,27 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
         config = seamark.RuntimeConfig(oom_retries=5, attempt_timeout=600.0)
 
-    Durations are in seconds. The number of runs is one more than the number of retries: 3 retries are 4 runs.
+    Durations are in seconds. Retries are in addition to the first attempt: 3 retries allow 4 attempts.
 
     Args:
-        checkpoint_interval: for your script: between two checkpoints, and so the most that a failure costs. Young's
-            rule of thumb is sqrt(2 × seconds for a checkpoint × mean seconds between failures).
+        checkpoint_interval: the time between checkpoints, for your script to apply. It bounds the work lost in a
+            failure. Young's rule of thumb is sqrt(2 × seconds for a checkpoint × mean seconds between failures).
         attempt_timeout: how long one attempt at a shard may take.
-        oom_retries: after running out of memory, each with half the batch size.
-        transient_retries: after failures that usually pass.
-        timeout_retries: after attempts that took longer than ``attempt_timeout``.
-        unknown_retries: after failures of unknown kind.
+        oom_retries: the number of retries after running out of memory, each with half the batch size.
+        transient_retries: the number of retries after transient failures, such as connection errors.
+        timeout_retries: the number of retries after attempts that took longer than ``attempt_timeout``.
+        unknown_retries: the number of retries after failures of unknown kind.
         poison_attempts: how many runs of a batch may end in ``poison_input`` before the batch is quarantined.
             Use 1 if unreadable samples are common, and more if reading is unreliable.
-        poison_delay: before such a batch is tried again.
+        poison_delay: the delay before retrying a batch that failed with ``poison_input``.
         max_delay: the longest delay before any retry, 60 at most. With 0, a retry begins at once.
         spot_poll_interval: for a script that polls for capacity after a preemption. Seamark does not use it.
         monitor_interval: for a script that polls the running job. Seamark does not use it.
         no_progress_cycles: retries in a row without a new checkpoint, of any kind, after which the shard fails.
             More retries of one kind than this have no effect.
         elastic_redistribution: whether healthy workers get the shards of lost ones.
-        min_batch_size_scale: the smallest part of the batch size after halving. The default fits three ``oom_retries``.
+        min_batch_size_scale: the minimum fraction of the batch size after halving. The default fits three
+            ``oom_retries``.
 
     Raises:
         ValueError: values are out of range. The message has a line for each, with the field's name and what is allowed.
@@ -78,7 +79,7 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Creates a `RuntimeConfig` from all or part of a ``to_dict`` result. Missing fields get their defaults.
 
         Args:
-            values: by name. ``schema_version`` may be missing, or that of an older release.
+            values: the field values by name. ``schema_version`` may be missing, or that of an older release.
 
         Raises:
             ValueError: names are unknown or values out of range; the message has a line for each.
@@ -118,11 +119,11 @@ LIMITS: dict[str, tuple[str, float, float]] = {
     "no_progress_cycles": (COUNT, 1, 1_000),
     "min_batch_size_scale": ("a number", 0.001, 1),
 }
-"""The unit, the least and the greatest value. No interval may be 0, because polling needs a pause."""
+"""The unit, minimum and maximum of each numeric field. No interval may be 0, because polling needs a pause."""
 
 
 def _problem(name: str, value: object) -> str:
-    """Why the field can't have this value; empty if it can."""
+    """Returns an error message if ``value`` is invalid for the field ``name``, or an empty string."""
     kind = FIELDS[name].type
     if kind is bool:
         return "" if isinstance(value, bool) else f"{name}: must be True or False, not {shown(value)}"

@@ -1,4 +1,4 @@
-"""``seamark.section``: a named part of the training with a time limit.
+"""``seamark.section``: a named block of training code with a timeout.
 
 It writes to the progress page, which the agent reads, and costs a few memory writes.
 """
@@ -68,6 +68,6 @@ def _page(pid: int) -> ProgressPage:
 
 
 def forget_open_sections() -> None:
-    """Free all slots after an interrupt, which may have hit a section between taking its slot and noting it."""
+    """Frees all section slots after an interrupt, which may arrive between acquiring a slot and recording it."""
     _free.clear()
     _free.extend(range(MAX_SECTIONS))

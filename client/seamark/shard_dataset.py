@@ -40,7 +40,8 @@ log = logging.getLogger("seamark")
 
 PATIENCE = 0.1
 """Seconds that a DataLoader's worker waits for a shard before it returns an empty batch. The DataLoader takes batches
-from its workers in turn. A worker that waited longer could hold back the very batches that would free a shard."""
+from its workers round-robin. A worker that waited longer could hold back the very batches that would free a shard.
+"""
 
 _trainers: dict[str, Shards] = {}
 """The main process's connection for each data set, over which ``ShardBatch.done`` reports."""
@@ -52,8 +53,8 @@ class ShardBatch:
 
     Attributes:
         dataset: the description of the data set.
-        data: what ``load`` returned, or the numbers of the samples without ``load``; None in an empty batch.
-        indices: the numbers of the samples.
+        data: what ``load`` returned, or the sample indices without ``load``; None in an empty batch.
+        indices: the sample indices.
         index: the batch's number in its shard. If the batch size was halved, several parts have the same number.
         lease: the lease under which the batch was read.
         ends_batch: whether this is the last part with this ``index``.
@@ -68,7 +69,7 @@ class ShardBatch:
     ends_batch: bool = False
     ends_shard: bool = False
     settled: bool = False
-    """``done`` or ``fail`` was called."""
+    """Whether ``done`` or ``fail`` was called on this batch."""
     samples_done: int = 0
     """Samples of the shard that are done once this batch is."""
 
@@ -102,7 +103,9 @@ class ShardBatch:
         return trainer.report(shard, CheckpointShard, progress=batches, samples=self.samples_done)
 
     def fail(self, error: BaseException | str, kind: str = "") -> bool:
-        """Report that the batch failed, as ``Shard.fail`` does. Other batches that were read of the shard don't count.
+        """Reports that the batch failed, as ``Shard.fail`` does.
+
+        Other prefetched batches of the shard no longer count.
 
         Returns:
             False if the lease has ended.
@@ -158,19 +161,19 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
                 train_on(batch.data)
                 batch.done()
 
-    Make it on every rank, in the main process. If you make it again, for example after a restart in process, it gives
-    back the shards that were read but not trained on. One pass of the DataLoader covers all epochs and ends when every
-    shard is done, failed or quarantined. Until then a worker without a shard returns empty batches. A worker reads at
-    most 512 shards ahead.
+    Create the dataset on every rank, in the main process. If you create it again, for example after a restart in
+    process, it releases the shards that were read but not trained on. One pass of the DataLoader covers all epochs
+    and ends when every shard is done, failed or quarantined. Until then a worker without a shard returns empty batches.
+    A worker reads at most 512 shards ahead.
 
     If ``load`` raises an exception, the shard fails at this batch: the coordinator decides what happens to it
-    (docs/data/retries.md), and the worker goes on with another shard. If this host goes away, the DataLoader raises
-    ``HostLeaves``, a ``SystemExit`` with code 143.
+    (docs/data/retries.md), and the worker continues with another shard. If this host is preempted or drained, the
+    DataLoader raises ``HostLeaves``, a ``SystemExit`` with code 143.
 
     Args:
         name, size, shard_size, shuffle_seed, epochs, inputs: as for ``seamark.shards``.
         batch_size: samples in a batch.
-        load: makes the data of a batch from the numbers of its samples; it runs in the DataLoader's workers.
+        load: returns the data of a batch, given its sample indices; it runs in the DataLoader's workers.
 
     Raises:
         ShardError: the coordinator refuses, or there is none.
@@ -201,7 +204,10 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
         _trainers[name] = Shards(self.spec, "trainer", "process" if again else "", inputs)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Adds what a forked worker of a DataLoader inherits. Since Python 3.14 they are not forked by default."""
+        """Adds the failure mappings and shared memory when the dataset is pickled for a DataLoader worker.
+
+        Forked workers inherit both, but fork is no longer the default start method since Python 3.14.
+        """
         if get_spawning_popen() is None or current_batch.loaders is None:
             return self.__dict__
         return self.__dict__ | {"_inherited": (export_mappings(), DupFd(current_batch.loaders.fd))}

@@ -1,4 +1,4 @@
-"""Data in shards: each is leased to one worker at a time, and counts exactly once.
+"""Sharded data processing: each shard is leased to one worker at a time and recorded as done exactly once.
 
     for shard in seamark.shards("inputs", size=1_000_000, shard_size=1_000):
         for batch in shard.batches(32):

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 IMMEDIATE = 5
-"""Restarts in a row without a pause: most faults are over after the first."""
+"""The number of consecutive restarts allowed without backoff. Most faults are gone after the first restart."""
 FIRST = 0.1
 LONGEST = 5.0
-"""Seconds; less than the other ranks wait for a replacement."""
+"""The maximum backoff in seconds. It is shorter than the time that the other ranks wait for a replacement."""
 SHORT_LIFE = 60.0
-"""Seconds. In a job that never calls ``ping()`` a longer iteration counts as progress."""
+"""Seconds after which an iteration counts as progress, even if the job never calls ``ping()``."""
 
 
 def pause(restarts: int) -> float:
-    """Seconds before the next restart, after this many in a row without progress."""
+    """Returns the backoff in seconds after ``restarts`` consecutive restarts without progress."""
     if restarts <= IMMEDIATE:
         return 0.0
     return float(min(LONGEST, FIRST * 2.0 ** min(restarts - IMMEDIATE - 1, 60)))

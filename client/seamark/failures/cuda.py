@@ -25,19 +25,19 @@ CONTEXT_LOST = (
     "the MPS client has been terminated by the server",
     "an async error has occured in external entity outside of CUDA",
 )
-"""A script or its data may cause these."""
+"""Sticky CUDA errors that a script or its data may cause."""
 HARDWARE_FAILED = ("uncorrectable ECC error", "uncorrectable NVLink error")
-"""After these, each further call fails too."""
+"""CUDA errors caused by faulty hardware, after which every further CUDA call fails too."""
 
 
 def loses_context(error: BaseException) -> bool:
-    """Whether this exception, or one of its causes, is such an error."""
+    """Returns whether ``error`` or one of its causes is a CUDA error that leaves the context unusable."""
     texts = (str(cause) for cause in causes(error) if isinstance(cause, RuntimeError))
     return any(_names(text, CONTEXT_LOST + HARDWARE_FAILED) for text in texts)
 
 
 def says_context_lost(text: str) -> bool:
-    """Whether the message of an exception names such an error that a script or its data may have caused."""
+    """Returns whether ``text`` contains a sticky CUDA error that a script or its data may have caused."""
     return _names(text, CONTEXT_LOST)
 
 

@@ -1,4 +1,4 @@
-"""Which kind of failure an exception is. torch's exceptions are compared by name, so this imports nothing heavy."""
+"""Classifies exceptions into failure kinds. torch's exceptions are matched by name, to avoid importing torch."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _mapped: dict[type[BaseException], Kind] = {}
 
 
 def map_failure(exception_type: type[BaseException], kind: str) -> None:
-    """Report failures by this exception type, or a subclass of it, as a certain kind::
+    """Classifies an exception type and its subclasses as the given kind of failure::
 
         seamark.map_failure(BadRecordError, "poison_input")
 
@@ -49,7 +49,7 @@ def map_failure(exception_type: type[BaseException], kind: str) -> None:
 
 
 def export_mappings() -> list[bytes]:
-    """What ``map_failure`` was told, for a child process that is not forked."""
+    """Returns the pickled ``map_failure`` registrations, for a child process that is not forked."""
     exported = []
     for mapping in _mapped.items():
         # A local class can't be pickled, and the child can't have it either.
@@ -59,20 +59,20 @@ def export_mappings() -> list[bytes]:
 
 
 def import_mappings(exported: list[bytes]) -> None:
-    """Take over the parent's mappings, as far as this process has their classes."""
+    """Applies the parent's ``map_failure`` registrations, skipping classes that this process can't import."""
     for mapping in exported:
         with suppress(ImportError, AttributeError):
             map_failure(*pickle.loads(mapping))
 
 
 def kind_of(error: BaseException) -> Kind | Literal[""]:
-    """The kind of failure that this exception is.
+    """Classifies an exception as a kind of failure.
 
-    If the exception itself does not tell, the nearest of its causes that does counts; in a group, the first exception
-    that does.
+    If no rule matches the exception itself, its nearest matching cause is used. For an exception group, the first
+    matching member is used.
 
     Returns:
-        The kind, or "" if no exception tells.
+        The kind, or "" if no rule matches.
     """
     return next((kind for cause in causes(error) if (kind := _own_kind(cause))), "")
 

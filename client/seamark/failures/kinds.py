@@ -1,6 +1,6 @@
 """The kinds of failure, which differ in how they are retried (docs/data/retries.md).
 
-A worker names the kind of the exception that it raised, and the coordinator decides by it.
+A worker classifies the exception that it raised, and the coordinator applies the retry policy for that kind.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
 def is_kind(word: object) -> TypeGuard[Kind]:
-    """Whether this is the name of a kind."""
+    """Returns whether ``word`` is a valid failure kind."""
     return word in KINDS
 
 

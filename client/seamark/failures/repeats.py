@@ -1,4 +1,4 @@
-"""Whether an exception is the function's own, so that it comes again unless the function gets further."""
+"""Marks exceptions caused by the training function itself, which recur unless the function makes progress."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ _AFTER = re.compile(r"raised after \d+ steps?")
 
 
 def may_pass(error: BaseException) -> bool:
-    """Whether this may be an outage, for example of a data server: it repeats exactly until the outage is over."""
+    """Returns whether ``error`` may stem from a temporary outage, for example of a data server.
+
+    Such an error repeats identically until the outage is over.
+    """
     return any(isinstance(cause, ConnectionError | TimeoutError) for cause in causes(error))
 
 
 def after(steps: int) -> str:
-    """The last line in the text of an exception that is the function's own."""
+    """Returns the line appended to an exception's text to mark it as caused by the training function itself."""
     return f"raised after {steps} step{'s' * (steps != 1)}"
 
 

@@ -1,4 +1,4 @@
-"""The arguments of a wrapped function, and where its ``CallWrapper`` goes among them."""
+"""Injects the ``CallWrapper`` into the arguments of a wrapped function."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class CallParameter(NamedTuple):
 
     name: str
     position: int
-    """Among the positional parameters; a very large number for a keyword-only one."""
+    """The parameter's positional index, or ``sys.maxsize`` if it is keyword-only."""
 
 
 def call_parameter(function: Callable[..., Any]) -> CallParameter | None:
@@ -37,7 +37,7 @@ def call_parameter(function: Callable[..., Any]) -> CallParameter | None:
 def with_call(
     parameter: CallParameter | None, call: CallWrapper | None, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The arguments with the ``CallWrapper`` among them."""
+    """Returns ``args`` and ``kwargs`` with ``call`` inserted for ``parameter``."""
     if parameter is None:
         return args, dict(kwargs)
     if parameter.position < len(args):
@@ -46,7 +46,7 @@ def with_call(
 
 
 def check_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-    """Raise a TypeError for wrong arguments now: within the wrapper it would cause one restart after the other."""
+    """Raises TypeError early if the arguments don't match, which inside the wrapper would cause a restart loop."""
     try:
         inspect.signature(function).bind(*args, **kwargs)
     except TypeError as error:

@@ -1,4 +1,4 @@
-"""The base of the classes from which scripts for NVRx derive their components. A plain function does as well."""
+"""The base class of NVRx-style wrapper components. A plain function also works as a component."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from seamark.inprocess.state import State
 
 
 class Component(ABC):
-    """A function of a ``State`` that keeps something between its calls."""
+    """A wrapper component: a callable that takes a ``State`` and may keep data between calls."""
 
     @abstractmethod
     def __call__(self, state: State) -> State | None:
-        """Do the work, and return the state for the next component of a ``Compose``."""
+        """Runs the component and returns the state for the next component of a ``Compose``."""

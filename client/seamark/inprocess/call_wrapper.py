@@ -30,7 +30,7 @@ class CallWrapper(Call):
     state_dict: StateDict
     store: Any
     ping: Callable[[], None]
-    """Call it once per step, to report progress. It takes less than a microsecond. A child process can't call it."""
+    """Reports progress; call it once per step. It takes under a microsecond and can't be called in a child process."""
 
     def live(
         self,

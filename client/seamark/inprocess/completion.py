@@ -4,4 +4,4 @@ from seamark.inprocess.base import Component
 
 
 class Completion(Component):
-    """A component that is called at the end of the training."""
+    """A component that is called once the wrapped function has returned on all ranks."""

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 Component: TypeAlias = Callable[[State], State | None]
 
 ABORT_TIMEOUT = 10.0
-"""Seconds that the user's ``abort`` may take. After that the restart goes on without waiting for it."""
+"""Seconds that the user's ``abort`` may take. After that the restart continues without waiting for it."""
 
 
 @dataclass(frozen=True, slots=True)

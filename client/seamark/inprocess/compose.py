@@ -27,7 +27,7 @@ class Compose(Generic[V]):
         self.components = components
 
     def __call__(self, value: V) -> V:
-        """What the first component returns."""
+        """Applies the components to ``value`` from last to first, and returns the result."""
         for component in reversed(self.components):
             result = component(value)
             value = value if result is None else result
@@ -35,19 +35,19 @@ class Compose(Generic[V]):
 
 
 def parts_of(component: Any) -> list[Any]:
-    """The components within a component, in the order of their calls."""
+    """Flattens a possibly nested ``Compose`` into a list of components, in call order."""
     if isinstance(component, Compose):
         return [part for inner in reversed(component.components) for part in parts_of(inner)]
     return [component]
 
 
 def component(name: str, given: Any) -> Any:
-    """Check a component that was given to the wrapper; None for none.
+    """Validates and returns the component given as the wrapper's argument ``name``, which may be None.
 
     A 1-tuple stands for its element, because NVRx's documentation writes components like that.
 
     Raises:
-        TypeError: it can't be called.
+        TypeError: the component is not callable.
     """
     if isinstance(given, tuple) and len(given) == 1:
         given = given[0]

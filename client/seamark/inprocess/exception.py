@@ -1,4 +1,4 @@
-"""The exceptions by the name of NVRx's module."""
+"""Re-exports the in-process restart exceptions under NVRx's module name, ``exception``."""
 
 from seamark._base.exceptions import HealthCheckError as HealthCheckError
 from seamark._base.exceptions import InternalError as InternalError

@@ -1,4 +1,4 @@
-"""The exceptions of restarts in process, with the names of NVRx's ``inprocess``."""
+"""The exceptions of in-process restarts, named as in NVRx's ``inprocess``."""
 
 from seamark._base.exceptions import (
     ABORT_EXIT_CODE,

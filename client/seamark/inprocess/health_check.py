@@ -1,4 +1,4 @@
-"""Components for ``Wrapper(health_check=...)``, which checks whether this rank can go on.
+"""Components for ``Wrapper(health_check=...)``, which checks whether this rank can continue.
 
 It is called after a fault, before the rank joins again. If it raises, the rank leaves the job.
 """
@@ -14,18 +14,18 @@ from seamark.inprocess.state import State
 
 
 class HealthCheck(Component):
-    """The base class of components that raise if this rank can't go on."""
+    """The base class of components that raise an exception if this rank is unhealthy."""
 
 
 class FaultCounterExceeded(HealthCheckError):
-    """The function has raised too often on this rank."""
+    """Raised when the wrapped function has failed on this rank more than ``max_rank_faults`` times."""
 
 
 class CudaHealthCheck(HealthCheck):
-    """Checks that the current CUDA device answers; does nothing if CUDA is not in use (as in NVRx).
+    """Checks that the current CUDA device responds; does nothing if CUDA is not in use (as in NVRx).
 
     Args:
-        timeout: seconds, or a ``timedelta``, that the device has.
+        timeout: how long to wait for the device to synchronize, in seconds or as a ``timedelta``.
 
     Raises:
         ValueError: the timeout is not above 0.
@@ -56,7 +56,7 @@ class FaultCounter(HealthCheck):
         max_rank_faults: how many exceptions of the function are allowed on this rank; None for any number.
 
     Raises:
-        ValueError: it is less than 0.
+        ValueError: ``max_rank_faults`` is less than 0.
     """
 
     def __init__(self, max_rank_faults: int | None = None) -> None:
@@ -69,7 +69,7 @@ class FaultCounter(HealthCheck):
         """Count the fault, and return the state.
 
         Raises:
-            FaultCounterExceeded: there were too many.
+            FaultCounterExceeded: this rank has had more than ``max_rank_faults`` faults.
         """
         self._faults += state.fn_exception is not None
         if self._limit is not None and self._faults > self._limit:

@@ -19,9 +19,9 @@ class Initialize(Component):
 
 @dataclass(frozen=True)
 class RetryController(Initialize):
-    """Ends the job if another try makes no sense (as in NVRx).
+    """Aborts the job after too many restarts or when too few ranks remain (as in NVRx).
 
-    All ranks know the same numbers, so all end in the same iteration, with exit code 130.
+    All ranks see the same counts, so all end in the same iteration, with exit code 130.
 
     Args:
         max_iterations: how often the job may call the function, with all kinds of restarts; None for any number.
@@ -65,13 +65,13 @@ def limits_itself(initialize: object) -> bool:
 
 
 def check_minimum(initialize: object, min_world_size: int) -> None:
-    """Raise a ValueError if a RetryController would end the job although the launcher lets it go on.
+    """Raises ValueError if a RetryController would abort the job at a world size that the launcher allows.
 
     Below ``min_world_size`` ranks the job waits: MIN of ``--nnodes MIN:MAX`` times ``--nproc-per-node``.
     """
     for part in parts_of(initialize):
         if isinstance(part, RetryController) and part.min_world_size > min_world_size:
             raise ValueError(
-                f"RetryController(min_world_size={part.min_world_size}) would end the job where --nnodes goes on, "
-                f"with MIN x --nproc-per-node = {min_world_size} ranks: make the two equal"
+                f"RetryController(min_world_size={part.min_world_size}) would end the job at a world size that "
+                f"--nnodes allows, with MIN x --nproc-per-node = {min_world_size} ranks: make the two equal"
             )

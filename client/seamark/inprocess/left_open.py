@@ -1,4 +1,4 @@
-"""Closes what the function has left open when a fault ended it, so that nothing piles up from restart to restart."""
+"""Closes resources that a wrapped function leaks after a fault, so that they don't accumulate across restarts."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _CLOSE_TIMEOUT = 5.0
 
 
 class LeftOpen:
-    """What one call of a wrapped function leaves open, over all its iterations."""
+    """Tracks the log handlers, TensorBoard writers and child processes leaked by one call of a wrapped function."""
 
     def __init__(self) -> None:
         self._handlers = set(attached_handlers())
-        """All log handlers at the begin of this iteration."""
+        """All log handlers at the start of this iteration."""
         self._not_ours = set(self._handlers)
         self._named = {child.pid for child in _children()}
 
@@ -40,18 +40,21 @@ class LeftOpen:
                     _CLOSE_TIMEOUT, "closing TensorBoard writers", lambda: [writer.close() for writer in writers]
                 )
             except Exception as error:
-                # The training goes on without them, for example if their disk is full.
+                # Training continues without them, for example if their disk is full.
                 log.warning("TensorBoard writers stay open: %s", error)
 
     def name_processes(self) -> None:
-        """Name the processes that the function has started, once each. Call this when its objects are gone."""
+        """Warns once about each child process that the function left running.
+
+        Call it after the function's objects have been freed.
+        """
         for child in _children():
             if child.pid not in self._named:
                 self._named.add(child.pid)
                 log.warning("the function has left process %s (%s) running", child.pid, child.name)
 
     def after_setup(self) -> None:
-        """Close each log handler that the function has added again after a fault, or each line is logged twice."""
+        """Closes old log handlers that the restarted function has added again, to avoid duplicate log lines."""
         now = attached_handlers()
         added = [thing for thing in now if thing not in self._handlers]
         older = [thing for thing in now if thing in self._handlers and thing not in self._not_ours]
@@ -81,7 +84,7 @@ def replaced(older: Iterable[Attached], added: Iterable[Attached]) -> Iterator[A
 
 
 def _place(handler: logging.Handler) -> object:
-    """Where a handler writes; None if that can't be told."""
+    """Returns a key that identifies the handler's destination, or None if the destination is unknown."""
     if isinstance(handler, logging.FileHandler):
         return type(handler), handler.baseFilename
     if isinstance(handler, logging.StreamHandler):

@@ -1,4 +1,4 @@
-"""NVRx's components that tell its launcher about restarts. The daemons know of them anyway, so these do nothing."""
+"""No-op versions of the NVRx components that notify its launcher of restarts, which Seamark's daemons already see."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ class _Silent:
 
 
 class NestedRestarterHandlingCompleted(_Silent, Initialize):
-    """Does nothing."""
+    """A no-op ``initialize`` component, for compatibility with NVRx."""
 
 
 class NestedRestarterHandlingStarting(_Silent, Abort):
-    """Does nothing."""
+    """A no-op ``abort`` component, for compatibility with NVRx."""
 
 
 class NestedRestarterFinalized(_Silent, Completion):
-    """Does nothing."""
+    """A no-op ``completion`` component, for compatibility with NVRx."""
 
 
 class NestedRestarterAborted(_Silent, Terminate):
-    """Does nothing."""
+    """A no-op ``terminate`` component, for compatibility with NVRx."""

@@ -1,4 +1,4 @@
-"""The default of ``--preload`` has this path, which commands and keepers of release 0.3.0 know too."""
+"""Keeps the module path used by the default of ``--preload``, which commands and fork servers of 0.3.0 also use."""
 
 from seamark._worker.unwrapped_loops import UnwrappedLoops
 

@@ -61,7 +61,7 @@ class MaxActiveWorldSize(RankFilter):
         max_active_world_size: the number of ranks; None for all.
 
     Raises:
-        ValueError: it is less than 1.
+        ValueError: ``max_active_world_size`` is less than 1.
     """
 
     max_active_world_size: int | None = None
@@ -84,7 +84,7 @@ class ActiveWorldSizeDivisibleBy(RankFilter):
         divisor: a number of ranks, for example those of one model-parallel group.
 
     Raises:
-        ValueError: it is less than 1.
+        ValueError: ``divisor`` is less than 1.
     """
 
     divisor: int = 1
@@ -122,8 +122,8 @@ class FilterGroupedByKey(RankAssignment):
     A dropped rank leaves the job: its call of the wrapped function raises ``RankDiscarded``.
 
     Args:
-        key_or_fn: tells a rank's group: the name of an environment variable, or a function of (rank, world size) that
-            each rank calls for itself before it joins.
+        key_or_fn: determines a rank's group: the name of an environment variable, or a function of (rank, world size)
+            that each rank calls for itself before it joins.
         condition: takes the number of ranks in a group, and returns whether the group may stay.
 
     Example:
@@ -151,7 +151,7 @@ class FilterGroupedByKey(RankAssignment):
         return f"group:{_digest(self.key_or_fn)}"
 
     def group_of(self, rank: int, world_size: int, environ: Mapping[str, str]) -> str:
-        """The group of this process.
+        """Returns the key of the group that this process belongs to.
 
         Raises:
             KeyError: the environment variable is not set.
@@ -179,11 +179,11 @@ class FilterGroupedByKey(RankAssignment):
 
 @dataclass(frozen=True)
 class FilterCountGroupedByKey(FilterGroupedByKey):
-    """Does the same by the arguments of NVRx's class.
+    """Drops whole groups of ranks like `FilterGroupedByKey`, but takes the arguments of NVRx's class.
 
     Args:
-        key_or_fn: tells a rank's group: a text that all ranks share, or a function of a ``State``, which each rank
-            calls for itself before it joins.
+        key_or_fn: determines a rank's group: a string that all ranks share, or a function of a ``State``, which each
+            rank calls for itself before it joins.
         condition: takes the number of ranks in a group, and returns whether the group may stay.
         timeout: accepted and not used.
     """
@@ -197,7 +197,7 @@ class FilterCountGroupedByKey(FilterGroupedByKey):
             ignore("FilterCountGroupedByKey", "timeout")
 
     def group_of(self, rank: int, world_size: int, environ: Mapping[str, str]) -> str:
-        """The group of this process."""
+        """Returns the key of the group that this process belongs to."""
         if isinstance(self.key_or_fn, str):
             return self.key_or_fn
         return str(self.key_or_fn(state_at_start(rank, world_size, environ)))
@@ -209,11 +209,11 @@ DEFAULT: Assignment = ShiftRanks()
 def keys_of(
     assignment: Assignment, rank: int, world_size: int, environ: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """What a member sends about itself when it joins, because the assignment needs it.
+    """Returns the metadata that a member sends when it joins a quorum, as input to the rank assignment.
 
     Args:
         assignment: the job's rank assignment.
-        rank, world_size: those with which this process was started.
+        rank, world_size: the values with which this process was started.
         environ: the environment of this process.
 
     Raises:
@@ -260,7 +260,10 @@ def _digest(what: object) -> str:
 
 
 def _described(what: Any) -> object:
-    """A description that is equal in every process with the same script: without addresses or values of this host."""
+    """Returns a description of ``what`` that is identical in all processes that run the same script.
+
+    It contains no memory addresses or host-specific values.
+    """
     if isinstance(what, FunctionType):
         return _described(what.__code__)
     if isinstance(what, CodeType):

@@ -1,4 +1,4 @@
-"""The members of a quorum and their ranks, and the base classes of what changes them."""
+"""The members of a quorum with their ranks, and the base classes of rank assignments."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ Assignment: TypeAlias = Callable[[Ranks], Ranks]
 
 
 class RankAssignment(ABC):
-    """The base class of rank assignments. A function of ``Ranks`` does as well."""
+    """The base class of rank assignments. A plain function that takes and returns ``Ranks`` also works."""
 
     @abstractmethod
     def __call__(self, ranks: Ranks) -> Ranks:
-        """Return the ranks as they should be."""
+        """Returns ``ranks`` with this assignment applied."""
 
     def keys(self, rank: int, world_size: int, environ: Mapping[str, str]) -> dict[str, str]:
-        """What a member has to tell about itself when it joins, by unique names."""
+        """Returns the metadata that each member must send for this assignment when it joins, under unique keys."""
         return {}
 
 
@@ -61,5 +61,5 @@ class RankFilter(RankAssignment):
 
 
 def state_at_start(rank: int, world_size: int, environ: Mapping[str, str]) -> State:
-    """The state by which a rank tells its group. It is the same in all iterations."""
+    """Returns the initial ``State`` that is passed to grouping key functions. It is the same in all iterations."""
     return State.from_env({**environ, "RANK": str(rank), "WORLD_SIZE": str(world_size)})

@@ -1,8 +1,8 @@
-"""One call of a wrapped function, with all its restarts.
+"""Runs one call of a wrapped function, including all of its in-process restarts.
 
-It combines the parts: the quorum says which ranks take part (``session``), a fault interrupts the function
-(``interrupt``, ``abort``, ``fence``), its remains are closed (``left_open``), and the function runs again with the
-store prefix of the next iteration. The rules of membership and the numbers of iterations are the lighthouse's.
+The quorum determines which ranks participate (``session``). A fault interrupts the function (``interrupt``, ``abort``,
+``fence``), its leaked resources are closed (``left_open``), and the function runs again with the store prefix of the
+next iteration. The lighthouse decides membership and numbers the iterations.
 """
 
 from __future__ import annotations
@@ -67,13 +67,13 @@ T = TypeVar("T")
 STORE_TIMEOUT = 10.0
 """Seconds to connect to the job's TCPStore."""
 NOT_RUN = (
-    "the wrapped function returns None on ranks that did not run it, such as spares, and their script goes on after "
-    "the call: let it write no results there"
+    "the wrapped function returns None on ranks that did not run it, such as spares, and those ranks still run the "
+    "code after the call: make sure that they write no results there"
 )
 
 
 class Restarter:
-    """One call of a wrapped function."""
+    """Runs one call of a wrapped function on this rank, and restarts the function after each fault."""
 
     def __init__(
         self, worker: WorkerEnvironment, components: Components, timeouts: Timeouts, interrupt_signal: int
@@ -101,8 +101,10 @@ class Restarter:
         self._explained = -1
         """The last iteration whose stacks were written to the log."""
         self._end_stamps: dict[int, dict[str, float]] = {}
-        """By iteration: when this rank heard of its end, and had cut its groups. The times of the restart before it may
-        not be reported yet."""
+        """Per iteration, when this rank learned of its failure and when it had aborted its process groups.
+
+        Stored separately because the timeline of the previous restart may not have been reported yet.
+        """
         self._reported = False
         self._pinged = -1
         """The last iteration with a ``ping()``."""
@@ -153,7 +155,7 @@ class Restarter:
         self._rendezvous.uninstall()
         self._groups.uninstall()
         self._interrupter.close()
-        # This also unfreezes what the keeper had frozen. Counting that first would look at every object of torch.
+        # This also unfreezes what the fork server froze. Counting that first would visit every object of torch.
         gc.unfreeze()
 
     # --- main thread ---------------------------------------------------------------------------------------
@@ -231,7 +233,10 @@ class Restarter:
         return result
 
     def _recall(self) -> object:
-        """What the function has returned in the process that this one replaces. Without that, all begin again."""
+        """Fetches the function's return value for a process that replaced a rank after the call completed.
+
+        If the value is unavailable, requests a restart of all processes, or raises ``RestartError`` without daemons.
+        """
         what = f"rank {self._worker.rank} was replaced after the wrapped function had returned"
         host, _, port = os.environ[STORE].rpartition(":")
         try:
@@ -250,10 +255,11 @@ class Restarter:
         return result
 
     def _steps(self, error: Exception) -> int | None:
-        """The steps before the error; None if the same error may repeat often before Seamark gives the job up.
+        """Returns the number of steps before ``error``, which is used to detect a failure that keeps recurring.
 
-        Those of the iteration count, since a function begins again at its checkpoint. With live state it begins again
-        with the interrupted step.
+        Steps are counted from the start of the iteration, because the function resumes from its checkpoint. With live
+        state it resumes at the interrupted step, so that step is returned. Returns None if the error should be allowed
+        to repeat many times before Seamark fails the job.
         """
         if may_pass(error) or self._page.limits_itself:
             return None
@@ -263,7 +269,7 @@ class Restarter:
         return self._page.pings - self._page.pings_at_entry
 
     def _back_off(self) -> None:
-        """Wait after many restarts without a step in between, because what they need may take time to come back."""
+        """Waits after repeated restarts without progress, because a required resource may need time to recover."""
         seconds = pause(self._futile_restarts)
         if seconds:
             log.warning("%d restarts without a ping() in between: waiting %.1f s", self._futile_restarts, seconds)
@@ -278,7 +284,7 @@ class Restarter:
         _exit_at_once(1)
 
     def _abort_nccl(self) -> None:
-        """Begin to abort the NCCL groups; from any thread. If NCCL is too old for that, end this process."""
+        """Starts aborting the NCCL groups, or exits if NCCL is too old for that. Can be called from any thread."""
         if _name_old_nccl():
             # So the agent waits for the exit code, and does not replace this process alone.
             self._page.say_goodbye()
@@ -286,7 +292,7 @@ class Restarter:
         communicators.abort(nccl.backends())
 
     def _call(self, function: Callable[[], object]) -> object:
-        # An interrupt at the begin or the end of a ``torch.no_grad()`` block leaves gradients turned off.
+        # An interrupt at the start or the end of a ``torch.no_grad()`` block leaves gradients turned off.
         sys.modules["torch"].set_grad_enabled(self._grad_enabled)
         if self._components.initialize is not None:
             self._components.initialize(self._state)
@@ -399,7 +405,7 @@ class Restarter:
         self._components.clean_up(replace(self._state, fn_exception=self._fn_exception))
 
     def _note_fault(self, iteration: int) -> None:
-        """Complete the signs of how far this iteration got, while its process groups still exist."""
+        """Records this rank's error and started collectives for diagnosis, while the process groups still exist."""
         own = self._fn_exception
         is_own = own is not None and not is_communication_error(own)
         raised_in, error = self._session.raised
@@ -408,20 +414,23 @@ class Restarter:
         signs_of(self._page).fault(error, nccl.collectives_begun(list(group_names())), interrupted=interrupted)
 
     def _wait_for_gpu(self) -> None:
-        """Wait for the end of the aborted work, before any tensor is freed: an abort that hangs blocks that, too."""
+        """Waits for aborted GPU work to finish, and exits the process if it does not.
+
+        Call it before freeing any tensor, because a hanging abort blocks deallocation too.
+        """
         if gpu.is_used() and not gpu.finishes_within(GPU_STUCK_AFTER):
-            log.error("the GPU reports an error, or still works %g s after the fault", GPU_STUCK_AFTER)
+            log.error("the GPU reports an error, or is still busy %g s after the fault", GPU_STUCK_AFTER)
             self._exit_without_gpu()
 
     def _begin_user_abort(self, iteration: int) -> None:
-        """Call the ``abort`` component, once in an iteration. Both threads try it; the first one succeeds."""
+        """Starts the user's ``abort`` component once per iteration, from the main or the monitor thread."""
         with self._cut_lock:
             if self._user_abort[0] < iteration:
                 state = replace(self._state, fn_exception=self._fn_exception)
                 self._user_abort = (iteration, self._components.begin_abort(state))
 
     def _leave(self) -> None:
-        """End the iteration's saves, and cut and destroy its process groups and store clients."""
+        """Ends the iteration's async saves, then aborts and destroys its process groups and store clients."""
         self._rendezvous.offer(None)
         self._client = self.call.store = None
         self.call.state_dict.unbind()
@@ -456,14 +465,17 @@ class Restarter:
         self._stacks.check()
 
     def _explain(self, iteration: int, why: str) -> None:
-        """Log and report where this rank is, before it is interrupted or ended; once in an iteration."""
+        """Logs and reports this rank's stack before it is interrupted or killed, once per iteration."""
         rank = self._state.active_rank
         if rank is not None and self._explained < iteration:
             self._explained = iteration
             explain(why, rank, functools.partial(self._session.tell_whereabouts, iteration))
 
     def _give_up(self, iteration: int) -> bool:
-        """End an iteration after a failure by freeing the main thread. True once that has left the function."""
+        """Aborts a failed iteration and interrupts the main thread.
+
+        Returns True once the main thread has left the wrapped function.
+        """
         quorum = self._quorum
         first = not self._interrupter.aborted(iteration)
         if quorum is not None and self._session.hung >= quorum.iteration:
@@ -515,7 +527,7 @@ class Restarter:
 
 
 def _name_old_nccl() -> bool:
-    """Tell the user if this process uses an NCCL that it can't abort; returns whether it does."""
+    """Warns and returns True if this process uses an NCCL version that is too old to be aborted."""
     if why := nccl.why_too_old():
         tell_user(f"{why}: each fault restarts all processes")
     return bool(why)
@@ -529,7 +541,7 @@ def _exit_at_once(code: int) -> NoReturn:
 
 
 def _report_to_shards(error: Exception) -> None:
-    """Tell the coordinator what ended this iteration, if shards are open: it decides about them by that."""
+    """Reports ``error`` to the coordinator if shards are open, so that it can decide how to retry them."""
     sharding = sys.modules.get("seamark.sharding")
     # An error that only says that a peer went away fails no shard. Its report would be used for the next failure.
     if sharding is not None and not is_communication_error(error):

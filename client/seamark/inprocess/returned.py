@@ -1,4 +1,4 @@
-"""What a wrapped function has returned on each rank, for a process that replaces the rank after the call.
+"""Stores each rank's return value of a wrapped function, for a process that replaces the rank after the call.
 
 The values are in the job's TCPStore, which any process that reaches it can write to. So they are literals, not pickles.
 """
@@ -14,18 +14,20 @@ from seamark.inprocess.state import EXPORTED
 
 MOST_CHARACTERS = 65_536
 ABSENT = object()
-"""Stands for the value of a member that did not run the function."""
+"""The sentinel return value of a member that did not run the function."""
 
 
 def keep(store: Any, worker: WorkerEnvironment, call: int, iteration: int, value: object) -> None:
-    """Keep the value of this rank if it is plain data, and the variables that tell the script its rank."""
+    """Stores this rank's return value, if it is plain data, and its environment variables such as RANK."""
     store.set(_key(worker, call, f"{iteration}_{worker.member}"), _literal(value))
     store.set(_key(worker, call, f"{iteration}_{worker.member}_place"), " ".join(os.environ[name] for name in EXPORTED))
     store.set(_key(worker, call, "iteration"), str(iteration))
 
 
 def recall(store: Any, worker: WorkerEnvironment, call: int) -> object:
-    """The value of this member in a call that is complete, or ``ABSENT``. It also sets the variables as they were.
+    """Returns this member's stored return value of a completed call, or ``ABSENT``.
+
+    Also restores the environment variables, such as RANK, that were stored with the value.
 
     Raises:
         LookupError: the value was not kept.
@@ -48,7 +50,7 @@ def _key(worker: WorkerEnvironment, call: int, name: str) -> str:
 
 
 def _literal(value: object) -> str:
-    """The text from which ``ast.literal_eval`` makes the same value; empty if there is none."""
+    """Returns a literal from which ``ast.literal_eval`` restores ``value``, or an empty string if there is none."""
     todo, seen = [value], 0
     while todo:
         item, seen = todo.pop(), seen + 1

@@ -1,4 +1,4 @@
-"""Without daemons, the ranks compare the digests of the user's files through the job's TCPStore."""
+"""Compares digests of the user's source files across ranks through the TCPStore, in jobs without daemons."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _compared: set[str] = set()
 
 
 def compare(store: Any, moment: str) -> None:
-    """Tell the user of files that differ from those of the first rank that came to this moment; once in a process."""
+    """Warns about source files that differ from those of the first rank to reach ``moment``.
+
+    Each process runs the comparison once per ``moment``.
+    """
     if moment in _compared:
         return
     own = SOURCE_FILES.digests.copy()
@@ -24,6 +27,6 @@ def compare(store: Any, moment: str) -> None:
         _compared.add(moment)
         if names := sorted(name for name, digest in own.items() if first.get(name, digest) != digest):
             tell_user(
-                f"changed since the job began, or not the same on all hosts: {listed(names)}. Ranks may run different "
-                "code: give all hosts the same files, and start the job again"
+                f"source files changed since the job began, or differ between hosts: {listed(names)}. Ranks may run "
+                "different code: give all hosts the same files, and start the job again"
             )

@@ -1,11 +1,11 @@
-"""Gives scripts for NVRx the job's store in the place of their own.
+"""Redirects the TCPStore that a script written for NVRx creates to the job's store.
 
-Their rank 0 starts a TCPStore on MASTER_PORT+2, or, as in Megatron, on MASTER_PORT+1, before it calls the wrapped
-function. The job's store has the first of these ports, nothing has the second, and the job's store outlives rank 0. So
-all ranks only connect to it.
+In such scripts, rank 0 starts a TCPStore on MASTER_PORT+2 (Megatron: MASTER_PORT+1) before it calls the wrapped
+function. The job's store already listens on MASTER_PORT+2 and outlives rank 0, while nothing listens on MASTER_PORT+1.
+All ranks therefore connect to the job's store as clients.
 
-A script may do this before it makes its wrapper. So the first of these ports is shared as soon as
-``seamark.inprocess`` is imported: no store of its own could start there. The second one needs the wrapper's arguments.
+A script may create its store before its wrapper, so MASTER_PORT+2 is redirected as soon as ``seamark.inprocess`` is
+imported; no other store could bind that port. Whether MASTER_PORT+1 is redirected depends on the wrapper's arguments.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from typing import Any
 from seamark._base import environment
 
 _distances: set[int] = set()
-"""How far below the port of the job's store a script may ask for its own, and gets the job's."""
+"""The offsets below the job store's port at which a script's TCPStore is redirected to the job's store."""
 
 
 def share_job_store(*distances: int) -> None:
-    """Change torch's ``TCPStore`` in this process, if torch is loaded. Later calls only add distances."""
+    """Patches ``TCPStore``, if torch is loaded, to connect to the job's store.
+
+    The patch applies to ports that are ``distances`` below the job store's port. Later calls only add distances.
+    """
     _distances.update(distances)
     store: Any = getattr(sys.modules.get("torch.distributed"), "TCPStore", None)
     if store is None or getattr(store.__init__, "__module__", None) == __name__:

@@ -17,7 +17,7 @@ from seamark.protocol.messages import StoreAddress
 
 
 class SpareStore:
-    """Holds at most one client in reserve. ``timeout``: seconds to connect."""
+    """Holds at most one pre-connected TCPStore client. ``timeout`` is the connection timeout in seconds."""
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
@@ -27,12 +27,12 @@ class SpareStore:
         self._given_up: list[StoreConnection] = []
 
     def prepare(self, address: StoreAddress, first: Callable[[Any], None] = lambda _: None) -> None:
-        """Start to connect the next client on another thread. There ``first`` may use it before anything else."""
+        """Connects the next client on a background thread, which calls ``first`` with it before any other use."""
         self._address = address
         self._spare = StoreConnection(address.host, address.port, self._timeout, first)
 
     def take(self, address: StoreAddress, unwanted: Callable[[], bool] = bool) -> tuple[Any, Socket]:
-        """A connected client of this store: the spare one if it fits, otherwise a new one.
+        """Returns a client connected to ``address``: the pre-connected one if it matches, otherwise a new one.
 
         ``unwanted`` tells whether the iteration that needs it has ended, in case ``free`` came too early. Raises a
         StoreUnreachableError if the store does not answer, or ``free`` was called.
@@ -55,7 +55,7 @@ class SpareStore:
             ) from None
 
     def free(self) -> None:
-        """End a running ``take`` in another thread. Returns at once."""
+        """Cancels a ``take`` that is blocked in another thread, without waiting for it."""
         awaited = self._awaited
         if awaited is not None:
             awaited.give_up()

@@ -22,7 +22,7 @@ class Mode(enum.Enum):
     INACTIVE = enum.auto()
     """A warm spare: it waits and takes part after the next loss."""
     TERMINATED = enum.auto()
-    """The rank assignment has dropped it."""
+    """The rank assignment has dropped this rank from the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,19 +30,19 @@ class State:
     """The rank, world size and role of a process in one iteration of `seamark.Wrapper`.
 
     Attributes:
-        rank: its number among all members of the quorum, spares included.
+        rank: the process's index among all members of the quorum, spares included.
         world_size: the number of members of the quorum.
-        active_rank: its number among the ranks that take part (RANK); None for a spare.
+        active_rank: the process's index among the ranks that take part (RANK); None for a spare.
         active_world_size: how many ranks take part (WORLD_SIZE).
-        local_rank: its number on its node. It never changes, so a bound device stays the same.
+        local_rank: the process's index on its node. It never changes, so a bound device stays the same.
         local_world_size: how many ranks take part on its node.
         initial_rank: the rank with which the process was started.
         initial_world_size: the world size with which the job was started.
         iteration: rises with every restart; a job never uses a number twice.
         restarts: the job's restarts so far, of any kind; equal on every rank.
         mode: whether the rank takes part.
-        fn_exception: what the function raised on this rank in the last iteration, without its traceback; None for
-            nothing.
+        fn_exception: what the function raised on this rank in the last iteration, without its traceback; None if it did
+            not raise.
     """
 
     iteration: int

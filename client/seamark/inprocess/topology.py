@@ -1,4 +1,4 @@
-"""Assigns ranks by the places of their processes, such as hosts and racks (as NVRx's ``Tree``).
+"""Assigns ranks by topology, such as hosts and racks (like NVRx's ``Tree``).
 
 The result depends only on the members of the quorum, so that a process that has just replaced another one computes the
 same ranks as the others.
@@ -20,7 +20,10 @@ from seamark.inprocess.state import State
 
 
 class LayerFlag(enum.Flag):
-    """Accepted and not used: spares always replace lost ranks, and the ranks of a group stay neighbours."""
+    """NVRx's flags for a `Layer`, which are accepted and ignored.
+
+    Spares always replace lost ranks, and the ranks of a group stay contiguous.
+    """
 
     RESERVE = enum.auto()
     BACKFILL = enum.auto()
@@ -33,7 +36,7 @@ class Layer:
     Args:
         min_ranks: a group with fewer ranks is dropped.
         max_ranks: how many ranks of a group take part, None for all. The others are warm spares.
-        key_or_fn: names the group of a rank: a text that all ranks share, or a function of a ``State``, which each
+        key_or_fn: names the group of a rank: a string that all ranks share, or a function of a ``State``, which each
             rank calls before it joins.
         flag: accepted and not used.
 
@@ -55,7 +58,7 @@ class Layer:
 
 @dataclass(frozen=True)
 class Tree(RankAssignment):
-    """Groups the ranks in layers, each within the one before::
+    """A rank assignment that groups ranks into nested layers, such as job, rack and host::
 
         Tree(
             [
@@ -64,7 +67,7 @@ class Tree(RankAssignment):
             ]
         )
 
-    It needs no other assignment beside it.
+    It does not need to be composed with another rank assignment.
 
     Args:
         layers: the first one has all ranks in one group.
@@ -136,7 +139,7 @@ class Tree(RankAssignment):
 
 
 Group = tuple[str, ...]
-"""The names of a group and of those that it is in, the largest first."""
+"""The path of a group in the tree: the names of its ancestors, root first, followed by its own."""
 
 
 def _groups(names: list[str]) -> list[Group]:

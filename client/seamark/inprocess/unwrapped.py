@@ -46,7 +46,7 @@ def unwrapped(function: Callable[P, T]) -> Callable[P, T]:
 
 
 class _FunctionCall(UnwrappedCall, CallWrapper):
-    """What such a function receives."""
+    """The ``CallWrapper`` passed to a function decorated with `unwrapped`."""
 
     def __init__(self) -> None:
         super().__init__()

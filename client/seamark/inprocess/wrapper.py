@@ -56,23 +56,24 @@ class Wrapper:
     Args:
         initialize: called before the function in every iteration. An exception is a fault; ``RestartAbort`` ends the
             job.
-        abort: called on a thread after a fault, once the process groups are free. Its exceptions are logged.
+        abort: called on a thread after a fault, once the process groups are aborted. Its exceptions are logged.
         finalize: called after a fault has ended the function. If it raises, this rank leaves the job.
         health_check: called after ``finalize``. If it raises, this rank leaves the job.
         rank_assignment: decides which ranks take part, and under which number. By default ``ShiftRanks`` closes gaps.
         completion: called once the function has returned on all ranks.
         terminate: called if this rank ends with an exception. Its own exceptions are logged.
-        idle_timeout: seconds, or a ``timedelta``. If no rank calls ``ping()`` or works visibly for this long, all ranks
-            restart in process. None turns off this limit and the next.
-        step_timeout: the limit for ranks that work, since their last ``ping()`` in the iteration.
-        soft_timeout: replaces these two by an exact limit for each rank: how long it may run no Python, or, after its
-            first ``ping()``, not call ``ping()``. None for no limit, and no hard timeout either.
+        idle_timeout: seconds, or a ``timedelta``. If no rank calls ``ping()`` or shows activity for this long, all
+            ranks restart in process. None turns off this timeout and ``step_timeout``.
+        step_timeout: the timeout for ranks that show activity, measured from their last ``ping()`` in the iteration.
+        soft_timeout: replaces ``idle_timeout`` and ``step_timeout`` with an exact limit for each rank: how long it may
+            run no Python, or, after its first ``ping()``, not call ``ping()``. None for no limit, and no hard timeout
+            either.
         hard_timeout: counts from the same moment as the idle or soft timeout. A rank that could not be interrupted by
-            then is killed, and replaced as the restart policy says. Without ``soft_timeout`` a rank that works visibly
+            then is killed, and replaced as the restart policy says. Without ``soft_timeout`` a rank that shows activity
             is left alone.
         initial_timeout: limit for the first ``ping()`` of an iteration; None for no limit.
         out_of_section_timeout: limit between two ``seamark.section`` blocks; None for no limit.
-        timeout_safety_factor: if set, a ``ping()`` or section that takes this many times as long as those before counts
+        timeout_safety_factor: if set, a ``ping()`` or section that takes this many times as long as earlier ones counts
             as a hang, even before the soft timeout (NVRx's launcher uses 5.0).
         termination_grace_time: seconds between SIGTERM and SIGKILL.
         enabled: False returns the function as it is.
@@ -130,7 +131,7 @@ class Wrapper:
         self.interrupt_signal = interrupt_signal
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        """The wrapped function.
+        """Returns ``function`` wrapped for in-process restarts, or unchanged if ``enabled`` is False.
 
         Raises (when the wrapped function is called):
             RestartError: the process was not started by Seamark, the caller is not the main thread, a process group

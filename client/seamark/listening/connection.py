@@ -26,7 +26,10 @@ log = logging.getLogger(__name__)
 REPEAT_INTERVAL = 1.0
 """Seconds after which a missing snapshot is requested again."""
 PING_MS, PING_TIMEOUT_MS = 1_000, 5_000
-"""A subscriber sends nothing, so only pings tell it that the lighthouse's host has disappeared."""
+"""The ZeroMQ heartbeat interval and timeout.
+
+A subscriber sends nothing, so only heartbeats reveal that the lighthouse's host is gone.
+"""
 LOG_INTERVAL = 60.0
 """Seconds between two log lines about unreadable frames."""
 
@@ -42,25 +45,25 @@ class Subscriber(Protocol):
         """Process a message, and return the jobs to request a snapshot for."""
 
     def end(self) -> None:
-        """The connection has ended."""
+        """Notifies the subscriber that the connection has closed."""
 
 
 class Connection:
     """A subscription to the lighthouse's events, for one job or, with None, for all.
 
-    Raises a ValueError if an address or the suite's keys can't be used.
+    Raises a ValueError if an address or the cluster's keys can't be used.
     """
 
     def __init__(self, lighthouse: str, events: str, job: str | None) -> None:
         self._subscribers: tuple[Subscriber, ...] = ()
-        """Replaced as a whole, so that the thread never sees a half-changed list."""
+        """The current subscribers. The tuple is replaced atomically, so the thread never sees a partial update."""
         self._request = 0
         self._logged = -LOG_INTERVAL
         self._closing = False
         self._ended = False
         self._end_lock = threading.Lock()
         self._after_message: list[Callable[[], None]] = []
-        """Calls by subscribers that left within a callback."""
+        """Deferred removals of subscribers that unsubscribed inside a callback."""
         self._context: zmq.Context[Any] = zmq.Context()
         try:
             key = client_key() if encrypted(lighthouse) or encrypted(events) else None
@@ -167,12 +170,15 @@ class Connection:
 
 
 _connections: dict[tuple[int, str, str, str | None], Connection] = {}
-"""By process, addresses and job. The process id keeps a forked child from using its parent's connections."""
+"""The open connections, keyed by PID, addresses and job.
+
+The PID keeps a forked child from using its parent's connections.
+"""
 _lock = threading.Lock()
 
 
 def _reset_lock() -> None:
-    """In a forked child: the thread that held the lock does not exist there."""
+    """Replaces the lock in a forked child, where a thread that held it no longer exists."""
     global _lock
     _lock = threading.Lock()
 
@@ -181,7 +187,7 @@ os.register_at_fork(after_in_child=_reset_lock)
 
 
 class Subscription:
-    """One subscriber's share of a connection, which is created if this process has none; the arguments are the same."""
+    """Attaches a subscriber to this process's `Connection` for the given addresses and job, creating it if needed."""
 
     def __init__(self, subscriber: Subscriber, lighthouse: str, events: str, job: str | None) -> None:
         self._subscriber = subscriber

@@ -1,6 +1,7 @@
-"""The deliveries that wait for the consumer of one listener.
+"""The event queue of one failure listener.
 
-The connection's thread fills it. The consumer empties it, or a callback runs on the connection's thread.
+The connection's thread fills the queue and the consumer drains it. If there is a callback, it runs on the connection's
+thread instead.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ class ListenerClosedError(RuntimeError):
 
 
 class Inbox:
-    """The deliveries of one listener.
+    """A bounded queue of events for one listener.
 
-    If more than ``size`` wait, the others are counted in an ``EventsLost``. With ``on_delivery`` none waits.
+    Events beyond ``size`` are dropped and counted in an ``EventsLost``. With ``on_delivery``, events go straight to
+    that callback and are not queued.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class Inbox:
                     on_delivery(delivery)
                 except BaseException:
                     # Even a SystemExit must not end the thread, because other listeners share it.
-                    log.exception("on_failure raised an exception; the listener goes on")
+                    log.exception("on_failure raised an exception; the listener keeps running")
 
     def _put(self, delivery: Delivery) -> None:
         if len(self._queue) >= self._size:
@@ -93,19 +95,19 @@ class Inbox:
         self._overflow.clear()
 
     def end(self) -> None:
-        """Accept nothing more and call no callback. What is queued can still be taken."""
+        """Closes the inbox and stops calling the callback. Queued events can still be taken."""
         with self._calling, self._changed:
             self._ended = True
             self._changed.notify_all()
 
     def wait_ready(self, timeout: float | None) -> bool:
-        """Wait until no later failure can be missed; False after the timeout or the end."""
+        """Waits until no later failure can be missed. Returns False on timeout or if the inbox is closed first."""
         with self._changed:
             self._changed.wait_for(lambda: self._ready or self._ended, timeout)
             return self._ready
 
     def take(self, timeout: float | None = None) -> Delivery:
-        """The next delivery. ``timeout``: seconds to wait; None for no limit.
+        """Removes and returns the next event, waiting up to ``timeout`` seconds (None for no limit).
 
         Raises:
             TimeoutError: there was no delivery in time.

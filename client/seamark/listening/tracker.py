@@ -1,11 +1,12 @@
-"""Decides which failures a listener delivers: each one once, and a note where some were missed.
+"""Deduplicates and orders the failure events for a listener, and reports gaps where events were missed.
 
 The lighthouse publishes without acknowledgements, so events can get lost. A new lighthouse starts its numbers at 1
 again. ``FailureTracker`` takes what arrives, in any order, and says what to deliver and for which jobs to request a
 snapshot. It has no socket, thread or clock.
 
-Within one epoch of the lighthouse a failure is new if its number is. Across epochs its identity counts: ``lost`` is one
-failure per (member, incarnation) until that incarnation is seen alive again, ``faulted`` is one per (group, iteration).
+Within one epoch of the lighthouse a failure is new if its sequence number is new. Across epochs, failures are compared
+by identity: ``lost`` is one failure per (member, incarnation) until that incarnation is seen alive again, ``faulted``
+is one per (group, iteration).
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ RING = 4_096
 SEEN_KEPT = 10_000
 """Identities remembered per job: more than RING, because only failures in the ring can arrive twice."""
 WAITING_KEPT = RING
-"""Events per job that wait for a missing one. Older ones are dropped, because the snapshot has them."""
+"""The maximum number of out-of-order events buffered per job.
+
+Older events are dropped, because the snapshot has them.
+"""
 ABSENT_BEATS = 50
 """Idle beats of a new lighthouse (one per 0.2 s, so 10 s, two heartbeat timeouts) after which the members of a replica
 group that it never mentions count as lost. A job's ranks have no such limit: their roster may come much later."""
@@ -62,7 +66,7 @@ class Reaction(NamedTuple):
 
 
 class MemberPlace(NamedTuple):
-    """The last known place of a member."""
+    """The last known node and rank of a member."""
 
     node: str = ""
     rank: int = -1
@@ -76,20 +80,20 @@ class _Job:
     position: int
     """The number of the last event that was read."""
     needs_current: bool
-    """The failures in force are delivered first, so all events wait for the snapshot that has them."""
+    """Whether events are held back until a snapshot arrives, so that unresolved failures are delivered first."""
     latest: int = 0
     """The highest number that the lighthouse has mentioned."""
     heard: bool = False
     """The present lighthouse has mentioned this job, so it can answer a request for a snapshot."""
     listed: bool = False
-    """An idle beat has mentioned it."""
+    """Whether an ``EventBeat`` has listed this job."""
     asked_events: bool = False
     asked_members: bool = False
     unsettled: bool = True
     """The members are unknown. Snapshots are requested until the lighthouse knows them."""
     completed: bool = False
     waiting: dict[int, Event] = field(default_factory=dict)
-    """Events after a missing one, by number."""
+    """Buffered events that arrived after a gap, keyed by sequence number."""
     members: dict[tuple[str, str], str] = field(default_factory=dict)
     """Incarnations of living members, by group and member."""
     before: dict[tuple[str, str, str], None] = field(default_factory=dict)
@@ -108,12 +112,12 @@ class _Job:
 
 
 class FailureTracker:
-    """What one listener has heard.
+    """Tracks the events that one listener has received, and decides which to deliver.
 
     Args:
         job: the only job to listen to; None for all.
         group: the only group whose events are delivered; None for all.
-        include_current: deliver first the failures that are in force at the start.
+        include_current: deliver first the failures that are unresolved at the start.
         recoveries: also deliver ``RecoveredEvent``s.
     """
 
@@ -129,7 +133,7 @@ class FailureTracker:
         self._jobs: dict[str, _Job] = {}
 
     def take(self, message: Event | Snapshot | EventBeat) -> Reaction:
-        """Process a message. Those of a replaced lighthouse are ignored."""
+        """Processes a message and returns what to deliver and request. Messages from an older epoch are ignored."""
         outcome = Reaction([], [])
         foreign = not isinstance(message, EventBeat) and self._job not in (None, message.job)
         if foreign or message.epoch < self._epoch:
@@ -249,7 +253,7 @@ class FailureTracker:
         job.waiting = {number: event for number, event in job.waiting.items() if number > job.position}
 
     def _read(self, job: _Job, event: Event, deliver: list[Delivery]) -> None:
-        """Process an event in its order."""
+        """Applies the job's next event in sequence order, and appends any resulting delivery to ``deliver``."""
         match event:
             case FailureEvent(failure=failure):
                 self._failed(job, event, failure, deliver)
@@ -293,7 +297,7 @@ class FailureTracker:
         job.seen.pop(("lost", member, incarnation), None)
 
     def _update_members(self, job: _Job, statuses: Mapping[str, GroupStatus]) -> None:
-        """Take over the members that the lighthouse knows."""
+        """Updates the job's members from the group statuses in a lighthouse snapshot."""
         for group, status in statuses.items():
             for member in status.members:
                 if member.incarnation:
@@ -309,7 +313,7 @@ class FailureTracker:
     # --- another lighthouse --------------------------------------------------------------------------------
 
     def _begin_epoch(self, epoch: int, deliver: list[Delivery]) -> None:
-        """A new lighthouse starts its numbers again, and has to learn who the members are."""
+        """Resets the tracked jobs for a new lighthouse, which restarts sequence numbers and must relearn members."""
         self._begun = self._begun or self._epoch >= 0
         self._epoch = epoch
         self._beats = 0
@@ -375,7 +379,7 @@ class FailureTracker:
 
 
 def _forget_later_faults(job: _Job, group: str, iteration: int) -> None:
-    """An iteration begins: known faults of it or of later ones belong to an earlier job of the same name."""
+    """Forgets the faults of a starting iteration and later ones, which stem from an earlier job of the same name."""
     for identity in list(job.seen):
         if identity[0] == "faulted" and identity[1] == group and identity[2] >= iteration:
             del job.seen[identity]

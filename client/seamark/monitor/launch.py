@@ -1,4 +1,4 @@
-"""A process's place in its job, as its launcher set it: torchrun, Slurm, or variables set by hand."""
+"""Reads a process's rank and job addresses from environment variables set by torchrun, Slurm or the user."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from seamark.protocol.interfaces import (
 LIGHTHOUSE_OFFSET, EVENTS_OFFSET = 3, 4
 """Ports of the lighthouse, counted from MASTER_PORT. The TCPStore's service has MASTER_PORT+2."""
 ANOTHER_PORT = (
-    "choose another MASTER_PORT, below 32768, where Linux begins to give out ports itself "
-    "(torchrun --master-port PORT; its --standalone and its backend c10d take any)"
+    "choose another MASTER_PORT, below 32768, where Linux's ephemeral port range starts (torchrun --master-port "
+    "PORT; with --standalone or the c10d backend, torchrun picks an arbitrary port)"
 )
 _TASK_VARIABLES = ("SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID", "SLURM_NODEID")
 
@@ -59,7 +59,7 @@ class LaunchedRank(NamedTuple):
 
     @classmethod
     def read(cls, environ: Mapping[str, str], *, insecure: bool = False) -> LaunchedRank:
-        """Read the variables of torchrun or srun.
+        """Read the environment variables of torchrun or srun.
 
         Under srun the default MASTER_ADDR is the first host of the step. Rank 0 is there, except with
         ``--distribution=arbitrary``. The default MASTER_PORT follows from the numbers of job and step.
@@ -78,8 +78,8 @@ class LaunchedRank(NamedTuple):
         port = _number(environ, "MASTER_PORT")
         if not (0 <= rank < world_size and 0 <= local_rank < local_world_size):
             raise MonitorError(
-                f"rank {rank} of {world_size} (local rank {local_rank} of {local_world_size}) is no place in a job: "
-                "check RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE"
+                f"rank {rank} of {world_size} (local rank {local_rank} of {local_world_size}) is out of range: check "
+                "RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE"
             )
         if not 0 < port <= 65_535 - EVENTS_OFFSET:
             raise MonitorError(f"MASTER_PORT={port}: choose one from 1 to {65_535 - EVENTS_OFFSET}")
@@ -124,7 +124,7 @@ class LaunchedRank(NamedTuple):
         return f"{self.job}/{self.rank}"
 
     def export(self) -> None:
-        """Set those of torchrun's variables, and of torch's network settings, that are missing."""
+        """Sets any of torchrun's environment variables and torch's network settings that are missing."""
         if self.interface:
             os.environ |= torch_sockets(self.interface, os.environ)
         for name, value in (
@@ -139,7 +139,10 @@ class LaunchedRank(NamedTuple):
 
 
 def _with_slurm_defaults(environ: Mapping[str, str]) -> dict[str, str]:
-    """Add the defaults in a task of srun. Elsewhere remove Slurm's variables for tasks, which name no rank there."""
+    """Returns ``environ`` with defaults for MASTER_ADDR and MASTER_PORT if this is an srun task.
+
+    Otherwise removes Slurm's task variables, which do not identify a rank outside srun.
+    """
     if not slurm.is_task(environ):
         return {name: value for name, value in environ.items() if name not in _TASK_VARIABLES}
     job, step = _number(environ, "SLURM_JOB_ID"), _number(environ, "SLURM_STEP_ID")
@@ -187,7 +190,10 @@ def _host_of(address: str, for_others: bool) -> str:
 
 
 def _numeric(host: str, for_others: bool) -> str:
-    """The IP address of a host. With ``for_others`` never a loopback address that only this host's own name has."""
+    """Resolves a host name to an IP address.
+
+    With ``for_others``, prefers a network address if this host's own name resolves to loopback.
+    """
     if not host:
         raise MonitorError("MASTER_ADDR is not set: name the host of rank 0")
     found = wait_for_name(host)
@@ -197,7 +203,7 @@ def _numeric(host: str, for_others: bool) -> str:
 
 
 def _own_address(head: str) -> str:
-    """This host's address on the route to that one. No packet is sent."""
+    """Returns this host's source address on the route to ``head``. No packet is sent."""
     if not head:
         return "127.0.0.1"
     source = source_towards(head)

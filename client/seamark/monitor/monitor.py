@@ -1,7 +1,7 @@
 """The monitor of one rank: it forks the process that trains, and forks another one when that fails.
 
-It has one thread and needs the standard library alone, so that its forks are safe. What needs sockets or torch runs in
-services beside it: the *local agent* serves the training process, and rank 0 also has the TCPStore's service.
+It has one thread and needs the standard library alone, so that its forks are safe. Anything that needs sockets or torch
+runs in separate processes: the *local agent* serves the training process, and rank 0 also has the TCPStore's service.
 The messages between monitor and local agent are in ``seamarkd.agent.companion``.
 """
 
@@ -45,7 +45,7 @@ POLL_INTERVAL = 0.02
 KILL_TIMEOUT = 5.0
 """Seconds that the next child waits for processes that can't be killed (uninterruptible sleep)."""
 USAGE_EXIT_CODE = 2
-"""With this code argparse, click and Python itself reject a command line."""
+"""The exit code with which argparse, click and Python itself reject a command line."""
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 PR_SET_PDEATHSIG = 1
 _PACKET = 65_536
@@ -74,18 +74,18 @@ class Monitor:
         self._next_incarnation = secrets.token_hex(8)
         self._child: _Child | None = None
         self._mark = marks.new_mark()
-        """Each child has it, and all processes that it starts."""
+        """The marker that identifies each child and all processes that it starts."""
         self._leftovers = False
         """Processes of the last child are still ending, and the next child waits for them."""
         self._fork_at: float | None = None
         self._exit_code = 0
         """The exit code of the last child, which becomes the monitor's exit code."""
         self._is_final = False
-        """Nothing is started after this child, however it ends."""
+        """Whether the current child is the last one, regardless of how it exits."""
         self._completed = False
         """The wrapped function has completed on all ranks, so the child has done its work however it ends."""
         self._job_exit_code: int | None = None
-        """Set once the whole job is being ended."""
+        """The exit code of the job, set once the whole job is being stopped."""
         self._departing = False
         """The last child has ended, and the other ranks still need this rank's services."""
         self._agent_address = ""
@@ -113,11 +113,11 @@ class Monitor:
         try:
             self._memory = memfd_create(MEMFD_NAME)
         except OSError as error:
-            self._print(f"can't create the memory for snapshots, so this rank gets none: {error.strerror}")
+            self._print(f"can't create the memory for snapshots, so this rank takes no snapshots: {error.strerror}")
         self._writer = RankWriter(self._memory, place.rank, self._print)
 
     def run(self) -> None:
-        """Return in each child, and never in the monitor."""
+        """Runs the monitor loop. This method returns in each forked child, and never in the monitor itself."""
         for signum in FORWARDED:
             self._handlers[signum] = signal.signal(signum, self._note_signal)
         self._wakeup_fd = signal.set_wakeup_fd(self._wake)
@@ -138,11 +138,14 @@ class Monitor:
         return bool(self._next_incarnation) and self._leftovers_are_gone(now - self._fork_at)
 
     def _leftovers_are_gone(self, waited: float) -> bool:
-        """Whether all processes of the last child have ended, or have had long enough."""
+        """Kills the last child's remaining processes.
+
+        Returns True once they are gone or ``KILL_TIMEOUT`` has passed.
+        """
         left = marks.kill_marked(self._mark)
         self._leftovers = bool(left) and waited < KILL_TIMEOUT
         if left and not self._leftovers:
-            self._print(f"starts again, although processes of the last run can't be killed: {left}")
+            self._print(f"restarting the script, although processes of its previous run can't be killed: {left}")
         return not self._leftovers
 
     def _wait(self) -> None:
@@ -167,7 +170,10 @@ class Monitor:
             self._signal_child(signum)
 
     def _signal_child(self, signum: int) -> None:
-        """SIGKILL also goes to all processes that the child started. For other signals it may still need them."""
+        """Sends a signal to the child.
+
+        Only SIGKILL also goes to its descendants, because the child may still need them to handle other signals.
+        """
         if self._child is not None:
             with contextlib.suppress(ProcessLookupError):
                 (os.killpg if signum == signal.SIGKILL else os.kill)(self._child.pid, signum)
@@ -398,7 +404,7 @@ class Monitor:
         os.close(child.page)
         if over:
             if self._lives.too_many and status not in self._clean_exit_codes:
-                self._print(f"{_described(status)}; gives up after {MAX_SHORT_LIVES} short lives")
+                self._print(f"{_described(status)}; giving up after {MAX_SHORT_LIVES} consecutive early exits")
             self._depart()
             return
         if self._restarts_left is not None:
@@ -421,7 +427,7 @@ class Monitor:
         self._tell("gone")
 
     def _end_now(self, code: int) -> None:
-        """End the child, and the monitor with this code, because the job can't go on."""
+        """Terminates the child and exits the monitor with ``code``, because the job can't continue."""
         self._is_final = True
         if self._child is not None:
             self._signal_child(signal.SIGTERM)

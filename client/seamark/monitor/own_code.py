@@ -1,4 +1,4 @@
-"""The code of a rank without daemons: its copy of Seamark, and the user's files that its processes run."""
+"""Pins a copy of Seamark and tracks the user's source files for a rank that runs without daemons."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from seamark._base.source_files import SOURCE_FILES
 
 
 class OwnCode:
-    """Gives all children and services of a monitor the Seamark that it began with. ``report`` prints a sentence."""
+    """Keeps a monitor's children and services on the Seamark version it started with. ``report`` prints a message."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
@@ -25,7 +25,7 @@ class OwnCode:
             SOURCE_FILES.add(os.path.basename(script), file.read())
 
     def copy_to(self, directory: str) -> None:
-        """Make the copy in this directory, and import from it. Only the first call counts."""
+        """Copies Seamark into ``directory`` and redirects imports there. Later calls do nothing."""
         if self._place:
             return
         self._place = os.path.join(directory, "code")
@@ -50,5 +50,5 @@ class OwnCode:
                 self._report(f"this rank's copy of Seamark was removed, and can't be written again: {error}")
 
     def begin_child(self) -> None:
-        """This process is the new rank."""
+        """Starts tracking the user's source files in a newly forked child."""
         SOURCE_FILES.begin(self._directory)

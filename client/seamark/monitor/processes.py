@@ -1,4 +1,4 @@
-"""The processes beside the monitored one, and how the monitor waits for all of them in one thread."""
+"""The monitor's service processes, and the single-threaded poll loop that waits for them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Service:
         self.pidfd = pidfd_open(self.process.pid)
 
     def end(self, patience: float) -> None:
-        """Wait for its end, and kill it after ``patience`` seconds."""
+        """Waits for the service to exit, and kills it after ``patience`` seconds."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(patience)
         self.process.kill()
@@ -68,7 +68,7 @@ class Service:
         self._close()
 
     def forget(self) -> None:
-        """In a forked child: close the descriptors, and never wait for the monitor's process."""
+        """Closes the service's descriptors in a forked child, which must never wait for that process."""
         self._close()
         self.process.returncode = 0
 
@@ -112,7 +112,7 @@ class StoreService:
             self._service.end(0.0)
 
     def forget(self) -> None:
-        """As ``Service.forget``."""
+        """Closes the store process's descriptors in a forked child (see ``Service.forget``)."""
         if self._service is not None:
             self._service.forget()
 

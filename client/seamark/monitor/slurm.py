@@ -1,4 +1,4 @@
-"""Reads from Slurm's variables what torchrun's variables would say about a task of srun.
+"""Derives the equivalents of torchrun's environment variables for an srun task from Slurm's variables.
 
 Sources: srun(1), OUTPUT ENVIRONMENT VARIABLES, for the variables; scontrol(1), ``show hostnames``, for node lists.
 """
@@ -31,13 +31,13 @@ def tasks_here(environ: Mapping[str, str]) -> int:
         return 0
     # "4(x2),3" means four tasks on each of two nodes, and three on another.
     if not re.fullmatch(r"\d+(\(x\d+\))?(,\d+(\(x\d+\))?)*", text) or not node.isdecimal():
-        raise ValueError(f"{name}={text!r}, SLURM_NODEID={node!r}: not as Slurm writes them")
+        raise ValueError(f"{name}={text!r}, SLURM_NODEID={node!r}: not in the format that Slurm uses")
     past = 0
     for tasks, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):
         past += int(times or 1)
         if int(node) < past:
             return int(tasks)
-    raise ValueError(f"{name}={text!r} says nothing of node {node} (SLURM_NODEID)")
+    raise ValueError(f"{name}={text!r} has no entry for node {node} (SLURM_NODEID)")
 
 
 def first_host(nodes: str) -> str:

@@ -1,4 +1,4 @@
-"""The process that makes a rank's last save (``seamark._storage.last_save``), as a keeper's does for a host."""
+"""Runs the writer of a rank's emergency checkpoint (``seamark._storage.last_save``), as a fork server does per host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class RankWriter:
         self._process: subprocess.Popen[bytes] | None = None
 
     def begin(self) -> None:
-        """The rank is about to end, and no child follows."""
+        """Starts the writer process if a checkpoint was requested. Call it when the rank is about to exit for good."""
         if self._memory is None or self._process:
             return
         try:
@@ -32,10 +32,10 @@ class RankWriter:
                     env=os.environ | {names.MEMORY_FD: str(self._memory), names.ALONE: "1"},
                 )
         except OSError as error:
-            self._report(f"the last save can't be started: {error}")
+            self._report(f"can't start writing the emergency checkpoint: {error}")
 
     def finish(self, *, has_succeeded: bool) -> None:
-        """The last child has ended."""
+        """Waits for the writer after the last child has exited, starting it first if the child failed."""
         if not has_succeeded:
             self.begin()
         process, self._process, self._memory = self._process, None, None
@@ -46,7 +46,8 @@ class RankWriter:
         except subprocess.TimeoutExpired:
             process.kill()
             self._report(
-                f"the last save did not end within {seconds:g} s: check the disk, or raise {names.SAVE_TIMEOUT}"
+                f"the emergency checkpoint did not finish within {seconds:g} s: check the storage, or raise "
+                f"{names.SAVE_TIMEOUT}"
             )
         if process.returncode:
-            self._report(f"the last save may be missing: its writer ended with {process.returncode}")
+            self._report(f"the emergency checkpoint may be missing: its writer ended with {process.returncode}")

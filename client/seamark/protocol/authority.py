@@ -83,19 +83,22 @@ KeyRole: TypeAlias = Literal["daemon", "node", "operator", "client"]
 name. ``operator``: a person. ``client``: managers of replica groups, listeners, and monitors of
 ``fork_and_monitor``."""
 Role: TypeAlias = KeyRole | Literal["worker", "guest"]
-"""Workers and guests have no key. A worker connects to its agent's socket in a private directory. The kernel identifies
-a guest of a shared suite by the user id."""
+"""The role of any sender: a key's role, or ``worker`` or ``guest``, which have no key.
+
+A worker connects to its agent's socket in a private directory. The kernel identifies a guest of a shared cluster by
+user id.
+"""
 KEY_ROLES: tuple[KeyRole, ...] = get_args(KeyRole)
 
 Receiver: TypeAlias = Literal["lighthouse", "coordinator", "agent", "manager"]
 """The receiver of a message: a daemon, or a manager of a replica group."""
 
 _TO_GROUPS = frozenset[type[Message]]({Complete, Join, MemberFaulted, SnapshotRequest})
-"""From workers to the lighthouse, through their agent."""
+"""Message types sent from workers to the lighthouse, through their agent."""
 _OF_A_NODE = _TO_GROUPS | frozenset[type[Message]]({Beat, LastQuorum, MemberLost, MemberStarted, NodeHello, StoreLost})
-"""From agents to the lighthouse."""
+"""Message types sent from agents to the lighthouse."""
 _OF_REPLICAS = frozenset[type[Message]]({ReplicaBeat, ReplicaJoin, ReplicaLeave, ReplicaWithdraw})
-"""From managers of replica groups to the lighthouse."""
+"""Message types sent from managers of replica groups to the lighthouse."""
 _OF_SHARDS = frozenset[type[Message]](
     {
         CheckpointShard,
@@ -108,7 +111,7 @@ _OF_SHARDS = frozenset[type[Message]](
         ShardsRequest,
     }
 )
-"""From workers to the coordinator about data sets, through their agent."""
+"""Message types sent from workers to the coordinator about data sets, through their agent."""
 _TO_COORDINATOR = _OF_SHARDS | frozenset[type[Message]](
     {
         AbortJob,
@@ -136,7 +139,7 @@ _TO_COORDINATOR = _OF_SHARDS | frozenset[type[Message]](
         WorkerStarted,
     }
 )
-"""From agents to the coordinator."""
+"""Message types sent from agents to the coordinator."""
 _QUESTIONS = frozenset[type[Message]](
     {
         DecisionsRequest,
@@ -155,7 +158,7 @@ _QUESTIONS = frozenset[type[Message]](
 These commands use a node key if they have no operator key.
 """
 ABOUT_ANY_JOB = _QUESTIONS | {SnapshotRequest}
-"""A node's key allows these also about jobs that do not use the node."""
+"""Queries that a node's key may send even about jobs that do not run on that node."""
 _OF_A_PERSON = _QUESTIONS | frozenset[type[Message]](
     {
         DatasetsRequest,
@@ -167,9 +170,9 @@ _OF_A_PERSON = _QUESTIONS | frozenset[type[Message]](
         SubmitJob,
     }
 )
-"""From the ``seamark`` command to the coordinator."""
+"""Message types sent from the ``seamark`` command to the coordinator."""
 _ASKED_OF_LIGHTHOUSE = frozenset[type[Message]]({ForgetNode, InjectFailure, SnapshotRequest, StatusRequest})
-"""From the ``seamark`` command to the lighthouse."""
+"""Message types sent from the ``seamark`` command to the lighthouse."""
 
 MAY_SEND: dict[Receiver, dict[Role, frozenset[type[Message]]]] = {
     "lighthouse": {
@@ -193,7 +196,7 @@ _NOTHING = frozenset[type[Message]]()
 
 
 class Refusal(NamedTuple):
-    """Why a message is refused: the code under which it is counted, and a sentence for people.
+    """Why a message is refused: the code under which it is counted, and a readable explanation.
 
     ``job``: the sender has no part in this job, and need not repeat the message.
     """
@@ -228,7 +231,7 @@ def refusal(receiver: Receiver, role: Role, name: str, message: Message) -> Refu
 
 def _described(role: Role, name: str) -> str:
     if role == "guest":
-        return f"{name}, a guest of this suite,"
+        return f"{name}, a guest of this cluster,"
     return f"the key {name} has the role {role}, which" if name else f"a {role}"
 
 
@@ -237,12 +240,14 @@ def _named(receiver: Receiver) -> str:
 
 
 def _beyond_a_client(name: str, kind: str, message: Message) -> Refusal | None:
-    """Refuses messages about nodes and jobs of the suite; a client's own nodes are named ``JOB/RANK``."""
+    """Refuses messages about nodes and jobs of the cluster; a client's own nodes are named ``JOB/RANK``."""
     job = getattr(message, "job", "")
     claimed = [slot.node for slot in message.slots] if isinstance(message, Roster) else [getattr(message, "node", "")]
     for node in claimed:
         if node and not (node.startswith(f"{job}/") if job else "/" in node):
             return Refusal("other_node", f"the key {name} has the role client, which may not speak for node {node}")
     if isinstance(message, Roster) and message.submission:
-        return Refusal("not_allowed", f"the key {name} has the role client, which may not send {kind} of the suite")
+        return Refusal(
+            "not_allowed", f"the key {name} has the role client, which may not send {kind} for a job of the cluster"
+        )
     return None

@@ -4,8 +4,8 @@ A message is two frames: a header of four bytes (``SM``, protocol version, messa
 bytes, ``decode`` returns a message or raises ``ProtocolError``. It limits the size of what it unpacks, because msgpack
 can expand a frame many times over, and checks each field.
 
-``decode`` accepts everything that ``encode`` returns: ``encode`` cuts texts for people to their limits, and refuses
-other values that are out of bounds.
+``decode`` accepts everything that ``encode`` returns: ``encode`` truncates human-readable strings to their limits, and
+refuses other values that are out of bounds.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SMALL_BODY = 65_536
 """Bytes of the largest body that is decoded in one pass; a larger one is first unpacked with ``MAX_ITEMS`` as limit."""
 
 SHORTER = (MAX_BODY, 1_000, 100)
-"""Limits for texts for people, tried in this order until the message fits."""
+"""Length limits for human-readable strings, tried in this order until the message fits."""
 
 _HEADERS = {number: MAGIC + bytes((VERSION, number)) for number in TYPES}
 _encode_body = msgspec.msgpack.Encoder().encode
@@ -49,7 +49,7 @@ _decoders = _Decoders()
 
 
 def expect(*kinds: type[Message]) -> None:
-    """Makes the decoders of these messages now: one takes as long as a thousand messages."""
+    """Builds the decoders for ``kinds`` in advance, because building one costs as much as decoding 1,000 messages."""
     for kind in kinds:
         _decoders[_HEADERS[kind.type_id]]
 
@@ -85,7 +85,9 @@ class UnsendableError(ValueError):
 
 
 def encode(message: Message) -> list[bytes]:
-    """The two frames of a message. Texts for people are cut, and may contain any characters (``Message.verbatim``).
+    """Encodes a message as a header frame and a body frame.
+
+    Human-readable strings are truncated to fit, and may contain any characters (see ``Message.verbatim``).
 
     Raises:
         UnsendableError: another field is out of bounds, or the message is too large.
@@ -134,7 +136,7 @@ def _fitted(message: Message) -> list[bytes]:
 
 
 def _refusal(frames: list[bytes]) -> ProtocolError | None:
-    """Why a peer would refuse these frames."""
+    """Returns the error that a peer would get when decoding ``frames``, or None if they are valid."""
     try:
         decode(frames)
     except ProtocolError as error:
@@ -150,7 +152,7 @@ def _encoded(message: Message) -> list[bytes]:
             fields = msgspec.to_builtins(message)
             body = msgpack.packb(fields, unicode_errors=_unicode_errors(type(message)))
     except (OverflowError, TypeError, UnicodeError) as error:
-        raise UnsendableError(f"{type(message).__name__} holds what no message can: {error}") from None
+        raise UnsendableError(f"{type(message).__name__} contains a value that can't be serialized: {error}") from None
     return [_HEADERS[message.type_id], body]
 
 

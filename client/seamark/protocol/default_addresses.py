@@ -1,4 +1,4 @@
-"""The addresses of your suite on this host if no settings name them: sockets that no other user can reach.
+"""The default addresses of a user's cluster on this host: Unix sockets that no other user can reach.
 
 The daemons take their default addresses from here. A Manager or FailureListener without an address finds their
 lighthouse here.
@@ -17,7 +17,7 @@ SESSION_DIRECTORIES = Path("/run/user")
 SOCKETS = {"lighthouse.address": "lighthouse", "lighthouse.events": "events", "coordinator.address": "coordinator"}
 """The name of each socket, by the daemons' setting."""
 SHARED = Path("/run/seamark-shared")
-"""The default directory of a suite that several users share. Only root can create it, so no user can replace it."""
+"""The default directory of a cluster that several users share. Only root can create it, so no user can replace it."""
 
 
 def chosen_run_directory(environ: Mapping[str, str], uid: int) -> Path:
@@ -32,17 +32,17 @@ def chosen_run_directory(environ: Mapping[str, str], uid: int) -> Path:
 
 
 def directory_of_sockets(run: Path) -> Path:
-    """The directory in the suite's run directory that only its user can enter."""
+    """The directory in the cluster's run directory that only its user can enter."""
     return run / "suite"
 
 
 def own_addresses(run: Path) -> dict[str, str]:
-    """The default addresses for a suite's run directory, by the daemons' setting."""
+    """The default addresses for a cluster's run directory, by the daemons' setting."""
     return {setting: f"ipc://{directory_of_sockets(run)}/{name}" for setting, name in SOCKETS.items()}
 
 
 def shared_addresses() -> dict[str, str]:
-    """The default addresses of a shared suite, by setting."""
+    """The default addresses of a shared cluster, by setting."""
     return {setting: f"ipc://{SHARED}/{name}" for setting, name in SOCKETS.items()}
 
 
@@ -81,7 +81,7 @@ def listens(path: Path) -> bool:
 
 
 def own_lighthouse(environ: Mapping[str, str] = os.environ) -> tuple[str, str]:
-    """The lighthouse's addresses for requests and events: of this user's running suite, or else of the shared suite.
+    """Returns the lighthouse's request and event addresses in this user's running cluster, or else the shared one.
 
     Both are empty if neither runs. Raises a PermissionError if the run directory belongs to another user.
     """

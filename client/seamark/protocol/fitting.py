@@ -1,7 +1,7 @@
 """Makes a message fit the limits of its fields, which its receiver checks.
 
-Texts for people (``Text`` and ``Remark``) are cut, with a mark at the cut. Other values, such as names, paths and
-numbers, are never changed: if one is out of bounds, the message is not sent.
+Human-readable strings (``Text`` and ``Remark``) are truncated, with a marker where text was removed. Other values, such
+as names, paths and numbers, are never changed: if one is out of bounds, the message is not sent.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from seamark._base.shortening import shortened
 
 S = TypeVar("S", bound=Struct)
 Cut = Callable[[Any, int], Any]
-"""Takes a value and the longest text allowed; returns the value with its texts for people cut."""
+"""A function that takes a value and a maximum length, and truncates the value's human-readable strings."""
 BOUND = re.compile(
     r"Expected `(?P<type>\w+)`(?P<length> of length)? (?P<relation>[<>]=) (?P<limit>\S+) - at `(?P<at>.+)`"
 )
 
 
 def cut_texts(message: S, limit: int) -> S:
-    """The message with its texts for people cut to the limits of their fields, and to ``limit`` characters at most."""
+    """Returns ``message`` with its human-readable strings truncated to their field limits and to ``limit``."""
     cut = _of_struct(type(message))
     return message if cut is None else typing.cast(S, cut(message, limit))
 
@@ -62,7 +62,7 @@ def _of_struct(kind: type[Struct]) -> Cut | None:
 
 
 def _of(hint: Any) -> Cut | None:
-    """The function that cuts values of this type; None if they contain no text for people."""
+    """Returns the truncation function for a type, or None if the type has no human-readable strings."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
         text = next((meta for meta in hint.__metadata__ if isinstance(meta, Meta) and meta.extra), None)

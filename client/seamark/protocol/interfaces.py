@@ -24,7 +24,7 @@ sends to that host."""
 LOCAL_NAMES = ("localhost", "ip6-localhost", "ip6-loopback")
 WILDCARDS = ("*", "0.0.0.0", "::")
 NAME_TIMEOUT = 20.0
-"""Seconds until an unknown name counts as wrong. In Kubernetes, the name of a pod becomes known after its start."""
+"""Seconds to wait for a host name to resolve. In Kubernetes, a pod's name only resolves after the pod has started."""
 _NAME_INTERVAL = 0.25
 _DISCARD_PORT = 9
 _GLOBAL = "00"
@@ -124,7 +124,7 @@ def host_of(endpoint: str) -> str:
 
 
 def each_address(text: str) -> list[str]:
-    """The addresses in a text with commas between them: those of the heads of a suite, of which one leads."""
+    """Splits a comma-separated list of addresses, such as those of a cluster's leading and standby heads."""
     return re.split(r",\s*(?=tcp://|ipc://)", text)  # the path of a unix socket may have a comma, too
 
 
@@ -148,7 +148,7 @@ def look_up(host: str) -> list[str]:
 
 
 def wait_for_name(host: str) -> list[str]:
-    """As ``look_up``, but an unknown name has ``NAME_TIMEOUT`` seconds to become known."""
+    """Resolves a host name like ``look_up``, retrying an unknown name for up to ``NAME_TIMEOUT`` seconds."""
     deadline = time.monotonic() + NAME_TIMEOUT
     while not (found := look_up(host)) and time.monotonic() < deadline:
         time.sleep(_NAME_INTERVAL)
@@ -229,7 +229,7 @@ def _network_address(found: Sequence[str]) -> str | None:
 
 
 def listening_addresses(host: str) -> list[str]:
-    """``listening`` for this host's present interfaces; the name itself if it is unknown."""
+    """Returns the local addresses to bind for ``host`` (see ``listening``), or the name if it does not resolve."""
     found = look_up(host)
     if not found or is_literal(host):
         return [host]
@@ -254,7 +254,7 @@ def interface_towards(address: str) -> str | None:
 
 
 def torch_sockets(interface: str, env: Mapping[str, str]) -> dict[str, str]:
-    """The variables that make torch's sockets use this interface, except those that the job's environment has set.
+    """Returns environment variables that bind torch's sockets to ``interface``, omitting those already set.
 
     By default Gloo tells other hosts the address that this host's own name has here, which is 127.0.1.1 on Debian, and
     NCCL uses the first interface that is up.

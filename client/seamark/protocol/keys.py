@@ -53,7 +53,7 @@ class Key(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     daemon: Half
 
     def __repr__(self) -> str:
-        """Without the secret half: this may reach a log."""
+        """Returns a representation without the secret key, so that it is safe to log."""
         return f"Key({self.name!r}, {self.role!r}, {self.public!r})"
 
 
@@ -71,7 +71,7 @@ def read(path: Path) -> Key:
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         if isinstance(error, KeysError):
             raise
-        raise KeysError(f"{path}: is no key ({error}): make one with seamark keys add") from None
+        raise KeysError(f"{path}: is not a valid key file ({error}): make one with seamark keys add") from None
 
 
 def write(directory: Path, key: Key) -> bool:
@@ -81,7 +81,7 @@ def write(directory: Path, key: Key) -> bool:
         OSError: the directory can't be written.
     """
     lines = [f'{name} = "{value}"\n' for name, value in msgspec.structs.asdict(key).items()]
-    warning = "# A key of a Seamark suite. Keep it secret: everybody who has it can act in its name.\n"
+    warning = "# A key of a Seamark cluster. Keep it secret: everybody who has it can act in its name.\n"
     content = "".join([warning, *lines]).encode()
     try:
         files.write(directory / f"{key.name}{KEY}", content, mode=files.PRIVATE, sync="content", replace=False)
@@ -115,7 +115,9 @@ def check_directory(directory: Path) -> None:
     except OSError as error:
         raise KeysError(f"{directory}: can't be read: {error.strerror}: make it with seamark keys init") from None
     if owner not in (os.geteuid(), 0):
-        raise KeysError(f"{directory}: belongs to user {owner}, who could let anybody in: use a directory of your own")
+        raise KeysError(
+            f"{directory}: belongs to user {owner}, who could authorize any key: use a directory of your own"
+        )
 
 
 def own(directory: Path, role: KeyRole, name: str = "") -> Key:

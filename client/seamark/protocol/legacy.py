@@ -1,4 +1,4 @@
-"""The forms that messages have only because of older releases.
+"""Message formats that exist only for compatibility with older releases.
 
 Release 0.1.0 refuses a message with an unknown field, which later releases ignore: ``Message.for_first_release`` leaves
 such fields out. A message of an unknown type is dropped. So a worker's reports travel as a ``SharedState`` of version
@@ -37,9 +37,10 @@ def worker_report(
 
 
 def receipt_request(job: str, member: str, incarnation: str) -> WorkerHello:
-    """A message whose answer shows that those before it have arrived.
+    """Returns a request whose reply confirms that the messages sent before it have arrived.
 
-    An agent of any release answers a greeting. Only one from the worker's own socket counts as such.
+    It is a ``WorkerHello``, which agents of all releases answer. An agent treats it as an introduction only if it comes
+    from the worker's own socket.
     """
     from seamark.protocol.messages import WorkerHello
 

@@ -1,6 +1,6 @@
 """Makes all ZeroMQ sockets, with their options.
 
-Queues, messages and the time of a close are limited. The reconnect interval is random for each socket, because ZeroMQ
+Queue length, message size and linger time are bounded. The reconnect interval is random for each socket, because ZeroMQ
 turns its own jitter off when a maximum is set: thousands of peers would reconnect to a restarted daemon at the same
 moment. If a peer's host or network is lost, the kernel ends the connection, and ZeroMQ makes a new one. With a key,
 every TCP connection is encrypted, and each side identifies the other by its key (CURVE).
@@ -33,15 +33,18 @@ CONNECT_MS = 1_000
 """Time for one attempt to connect. The kernel alone doubles its pauses, and notices a returned host half a minute
 late."""
 KEEPALIVE = {zmq.TCP_KEEPALIVE: 1, zmq.TCP_KEEPALIVE_IDLE: 1, zmq.TCP_KEEPALIVE_INTVL: 1, zmq.TCP_KEEPALIVE_CNT: 2}
-"""For subscribers, which send nothing that could stay unacknowledged: two probes after a second of silence."""
+"""TCP keepalive options: two probes after a second of silence.
+
+Subscribers need them because they send no data that could stay unacknowledged.
+"""
 HEAD_PING_MS, HEAD_SILENCE_MS = 500, 1_500
-"""With several heads: a connection to one that is frozen ends before another head takes over."""
+"""The heartbeat interval and timeout with several heads, which drop a frozen head before another takes over."""
 CONNECTIONS_WAITING = 4_096
 """Connections that the kernel queues for a listener (up to net.core.somaxconn). All agents reconnect at once to a
 restarted daemon; with ZeroMQ's 100, most would try again a second later, or be reset."""
 IPC_PATH_LIMIT = 107
 ZAP_DOMAIN = b"seamark"
-"""Must not be empty: otherwise ZeroMQ accepts every peer if the handler is missing."""
+"""The authentication domain. If it were empty, ZeroMQ would accept every peer when the ZAP handler is missing."""
 _NOBLOCK = int(zmq.NOBLOCK)
 
 
@@ -59,7 +62,7 @@ def make_socket(context: zmq.Context[Any], kind: int, *, identity: bytes | None 
     socket.setsockopt(zmq.RCVHWM, QUEUE_LENGTH)
     socket.setsockopt(zmq.MAXMSGSIZE, MAX_BODY)
     socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-    # Not from the global generator: in a worker, that would change the random numbers of the script.
+    # Not from the global generator: in a worker, that would change the RNG state of the script.
     socket.setsockopt(zmq.RECONNECT_IVL, random.SystemRandom().randint(*RECONNECT_MS))
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
@@ -79,13 +82,13 @@ def make_socket(context: zmq.Context[Any], kind: int, *, identity: bytes | None 
 def connect(socket: zmq.Socket[Any], address: str, key: Key | None = None, server: str = "") -> None:
     """Connects a socket; over TCP with a key, the connection is encrypted and the server must have the right key.
 
-    A suite with several heads has several addresses, and only the leading head listens. The socket connects to all,
+    A cluster with several heads has several addresses, and only the leading head listens. The socket connects to all,
     and sends only where a daemon answers. While none does, it takes no messages.
 
     Args:
         socket: not connected yet.
         address: one address or several, checked by ``check_address``.
-        key: this process's own; None for no encryption.
+        key: this process's key; None for no encryption.
         server: the public half of the server's key; by default the daemons'.
 
     Raises:
@@ -114,7 +117,7 @@ def bind(socket: zmq.Socket[Any], address: str, key: Key | None = None) -> None:
     Args:
         socket: not bound yet.
         address: checked by ``check_address``.
-        key: this process's own; None to accept all peers.
+        key: this process's key; None to accept all peers.
 
     Raises:
         ValueError: the address is not valid.
@@ -203,7 +206,7 @@ class Received(NamedTuple):
     user: str
     address: str
     last: zmq.Frame
-    """For ``release_of``."""
+    """The last frame of the message, from which ``release_of`` reads the sender's release."""
 
 
 def receive_signed(socket: zmq.Socket[Any]) -> Received | None:
@@ -232,7 +235,7 @@ def _property(frame: zmq.Frame, name: str) -> str:
 
 
 def check_address(address: str) -> str:
-    """Returns the address, or the text with several, if it is valid.
+    """Validates and returns an address or a comma-separated list of addresses.
 
     Raises:
         ValueError: the path of an ``ipc://`` address is too long for the kernel, or the scheme is unknown.

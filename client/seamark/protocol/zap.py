@@ -33,7 +33,7 @@ class Answer(NamedTuple):
 
 
 def answer(frames: Sequence[bytes], allowed: AllowList) -> Answer:
-    """The answer to a question of libzmq."""
+    """Returns the reply to a ZAP authentication request from libzmq."""
     request = frames[1] if len(frames) > 1 else b""
     if len(frames) != CURVE_FRAMES or frames[0] != VERSION or frames[5] != b"CURVE" or len(frames[6]) != 32:
         return Answer(_frames(request, b"400", b"a key is wanted"), "unknown_key", "a peer without a key")

@@ -1,4 +1,4 @@
-"""Checks who connects to a manager: only ranks of the suite's replica groups, which all have the same key."""
+"""Checks who connects to a manager: only ranks of the cluster's replica groups, which all have the same key."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOG_INTERVAL = 60.0
 
 
 class AccessCheck:
-    """Answers ZeroMQ's questions whether a connection is allowed (ZAP); used on the manager's thread."""
+    """Handles ZeroMQ authentication (ZAP) requests on the manager's thread."""
 
     def __init__(self, context: zmq.Context[Any]) -> None:
         self._allowed = AllowList(Path(os.environ[SECURITY_KEYS]))
@@ -38,7 +38,7 @@ class AccessCheck:
         self.socket.bind(zap.ENDPOINT)
 
     def answer(self) -> None:
-        """Answer the waiting questions."""
+        """Replies to all pending ZAP requests."""
         while (frames := receive(self.socket)) is not None:
             self._refresh()
             reply = zap.answer(frames, self._allowed)

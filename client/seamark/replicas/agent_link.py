@@ -20,7 +20,10 @@ from seamark._worker.progress import ProgressPage
 from seamark.protocol.messages import WorkerHello
 
 HELLO_TIMEOUT = 5.0
-"""Seconds. A restarting agent is back by then; without it only its own watch is missing."""
+"""Seconds to wait for the agent's reply, enough for the agent to restart.
+
+Without a reply, only the agent's own monitoring of this process is missing.
+"""
 HELLO_INTERVAL = 0.5
 
 

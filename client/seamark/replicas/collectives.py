@@ -1,7 +1,7 @@
-"""The collectives of one step, which end for their callers even if Gloo does not end them.
+"""Tracks the collectives of one step, so that their callers are unblocked even if Gloo hangs.
 
-Cutting a connection normally wakes a thread that waits in Gloo. After about one death in some hundred it does not, and
-the thread would wait for the group's timeout.
+Shutting down a connection normally wakes a thread that waits in Gloo. For about one in a few hundred peer failures it
+does not, and the thread would wait for the group's timeout.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Collectives:
         self._lock = threading.Lock()
         self._all: list[Future] = []
         self._open: dict[int, tuple[Future, torch.Tensor]] = {}
-        """By the identity of the future."""
+        """The pending CPU collectives and their tensors, keyed by the ``id`` of the future."""
 
     def __bool__(self) -> bool:
         return bool(self._all)
@@ -46,7 +46,7 @@ class Collectives:
         return followed
 
     def wait(self) -> None:
-        """Wait for all of them."""
+        """Waits for all collectives of the step to finish."""
         for future in self._all:
             future.wait()
 

@@ -20,7 +20,7 @@ def finish_kernels(group: ReconfigurableGroup, timeout: float) -> None:
     """Wait until the GPU has finished all work in its current stream; returns at once if no GPU is in use.
 
     After ``timeout`` seconds the group's collectives are aborted, so that their kernels end. Raises a RuntimeError if a
-    kernel failed or did not end, or the group was cut, because NCCL's sums may then be partial.
+    kernel failed or did not end, or the group was aborted, because NCCL's sums may then be partial.
     """
     if not gpu.is_used():
         return

@@ -1,4 +1,4 @@
-"""The TCPStore of one replica group, where its ranks find their manager; and the way to the lighthouse."""
+"""A replica group's TCPStore, through which its ranks find their manager, and helpers to locate the lighthouse."""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ A `StateServer` offers the state of one quorum and step. `fetch_state` brings it
 On the wire, with all numbers big-endian:
 
 1. the fetcher sends ``SMHQ``, the quorum id, the step, and how many seconds it waits;
-2. the server sends ``SMHA``, 1 or 2, a length, and as many bytes. After a 2 they are a sentence that says why there is
+2. the server sends ``SMHA``, 1 or 2, a length, and as many bytes. After a 2 they are an error message that says why
+there is
    no state. After a 1 they are the skeleton of the state (``encoding.py``);
 3. the server sends the bytes of the tensors, in the order of the skeleton, which has their sizes.
 
@@ -119,7 +120,7 @@ class StateServer:
         self._acceptor.start()
 
     def offer(self, quorum_id: int, step: int, state: Callable[[], object]) -> None:
-        """Offer a state in place of the last one. Transfers of the last one continue.
+        """Starts serving a state in place of the previous one. Transfers that are in progress continue.
 
         Args:
             quorum_id: the quorum in which the state is offered.
@@ -139,7 +140,7 @@ class StateServer:
             self._changed.notify_all()
 
     def withdraw(self, timeout: float) -> int:
-        """End the offer. When this returns, the tensors may change, and no fetcher gets a mixture.
+        """Stops serving the state. After this returns, its tensors can be modified without corrupting a fetch.
 
         From now on a fetch of this state or an older one is refused. A fetch of a later one waits.
 
@@ -162,7 +163,7 @@ class StateServer:
                 _shut(connection)
             self._transfers.clear()
         if cut:
-            _log.warning("The state is withdrawn: %d transfers that took longer than %g s were cut.", cut, timeout)
+            _log.warning("Stopped serving the state: %d transfers that took longer than %g s were cut.", cut, timeout)
         return cut
 
     def close(self) -> None:
@@ -179,7 +180,7 @@ class StateServer:
         for thread in self._threads:
             thread.join(CLOSE_TIMEOUT)
             if thread.is_alive():
-                _log.warning("A fetch did not end within %g s: the state is still being made.", CLOSE_TIMEOUT)
+                _log.warning("A fetch did not end within %g s: the state dict is still being prepared.", CLOSE_TIMEOUT)
         self._listener.close()
 
     def _accept(self) -> None:
@@ -248,7 +249,7 @@ class StateServer:
                 stream.send(memory_of(tensor))
 
     def _wait_for_offer(self, stream: _Stream, key: tuple[int, int]) -> _Offer | str:
-        """The offer, which counts as a transfer from now on; or why there is none."""
+        """Waits for the requested state and registers the transfer. Returns the offer, or the reason for refusing."""
         with self._changed:
             while not self._closed:
                 if self._offered is not None:
@@ -308,7 +309,7 @@ class _Stream:
         """
         remaining = self.deadline - time.monotonic()
         if remaining <= 0:
-            raise TimeoutError("it took longer than the fetcher waits")
+            raise TimeoutError("the transfer exceeded the receiver's timeout")
         return remaining
 
     def send(self, data: bytes | memoryview) -> None:

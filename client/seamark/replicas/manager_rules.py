@@ -72,7 +72,7 @@ class Ballot(Struct):
     votes: dict[int, CommitVote]
     routes: dict[int, bytes]
     closed: bool = False
-    """A rank's time has run out, so the step is not committed, and no later vote may change that."""
+    """Whether the vote was abandoned, for example on a timeout. Later votes can no longer commit the step."""
 
 
 class ManagerSettings(Struct, frozen=True):
@@ -265,7 +265,7 @@ class ManagerCore:
     # --- from the lighthouse -------------------------------------------------------------------------------
 
     def from_lighthouse(self, now: float, message: Message) -> list[Effect]:
-        """Process a message of the lighthouse. Each one shows that it lives."""
+        """Processes a message from the lighthouse. Any message also shows that the lighthouse is alive."""
         self._heard_at = now
         self._reconnect_at = now + RECONNECT_AFTER
         match message:
@@ -383,7 +383,7 @@ class ManagerCore:
         return min(times)
 
     def leave(self, now: float, reason: str) -> list[Effect]:
-        """End this replica group in good order."""
+        """Starts a graceful shutdown: refuses pending quorum requests and notifies the lighthouse."""
         refusals = self._refuse_all("UNREACHABLE", f"replica group {self._settings.replica_id} is being shut down")
         self._request += 1
         self._resend_at = now + RESEND_INTERVAL

@@ -23,14 +23,16 @@ from seamark.replicas.manager_rules import Effect, ManagerCore, ManagerSettings,
 log = logging.getLogger(__name__)
 
 LEAVE_TIMEOUT = 1.0
-"""Seconds that ``close`` waits for the lighthouse's acknowledgement. Without a goodbye the lighthouse notices the
-silence."""
+"""Seconds that ``close`` waits for the lighthouse's acknowledgement.
+
+If the leave message is lost, the lighthouse notices the missing heartbeats.
+"""
 LOCAL = "inproc://manager"
 """The address for ranks in the same process and ZeroMQ context."""
 
 
 class ManagerThread:
-    """A running manager.
+    """Runs a replica group's manager and its sockets on a background thread.
 
     Args:
         context: the ZeroMQ context that it shares with the ranks of this process.
@@ -57,7 +59,7 @@ class ManagerThread:
         self._thread = threading.Thread(target=self._serve, name="seamark-manager", daemon=True)
 
     def start(self) -> None:
-        """Start the heartbeats and answers."""
+        """Starts the thread that sends heartbeats and answers requests."""
         self._thread.start()
 
     def close(self) -> None:

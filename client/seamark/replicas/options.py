@@ -8,17 +8,21 @@ from typing import get_args
 from seamark.replicas.plan import Mode
 
 HEARTBEAT_RANGE = (0.01, 1.0)
-"""Seconds. By default a lighthouse gives a member up after 5 s, so a slower heartbeat would have no second chance."""
+"""The allowed range of the heartbeat interval, in seconds.
+
+By default the lighthouse declares a member lost after 5 s, so a longer interval leaves little room for missed
+heartbeats.
+"""
 OF_THE_LIGHTHOUSE = -1.0
-"""The join timeout of a request that leaves it to the lighthouse."""
+"""The join timeout value that selects the lighthouse's own setting."""
 LONGEST_TIMEOUT = 86_400.0
-"""Seconds; a longer timeout is a mistake."""
+"""The maximum accepted timeout, in seconds. A longer value is assumed to be a mistake."""
 NAME_LIMIT = 200
 """Characters of a name in a message."""
 
 
 def seconds(name: str, duration: float | timedelta) -> float:
-    """A timeout in seconds.
+    """Validates a timeout argument and converts it to seconds.
 
     Raises:
         ValueError: it is not above 0, or longer than a day.

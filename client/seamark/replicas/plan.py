@@ -44,12 +44,13 @@ class HealingPlan(Struct, frozen=True):
         replica_world_size: the number of replica groups in the quorum.
         recover_src_manager_address: ``address`` of the group to heal from; empty unless `heal`.
         recover_src_replica_rank: the replica rank of that group; None unless `heal`.
-        recover_dst_replica_ranks: the replica ranks that heal from the own group.
+        recover_dst_replica_ranks: the replica ranks that heal from this rank's group.
         store_address: the store in which this group rank meets its peers: that of the primary.
         max_step: the step to take part in: the highest of the quorum.
-        max_replica_rank: the own position among the groups with the latest state; None if the own group is behind.
+        max_replica_rank: this group's position among the groups with the latest state; None if this rank's group is
+            behind.
         max_world_size: how many replica groups have the latest state.
-        heal: whether the own group must fetch a state before it may take part.
+        heal: whether this rank's group must fetch a state before it may take part.
         commit_failures: the most failed commits in a row that any group reports.
     """
 
@@ -121,14 +122,14 @@ def next_commit(quorum_id: int, participants: Sequence[Replica], *, step: int, c
 
 
 def _latest(participants: Sequence[Replica]) -> tuple[int, int]:
-    """The state to continue from: that with the highest step, and among several of these, that of the latest quorum."""
+    """Returns ``(step, committed_in)`` of the newest state: the highest step, with ties going to the latest quorum."""
     return max((replica.step, replica.committed_in) for replica in participants)
 
 
 def participation(
     plan: HealingPlan, *, use_async_quorum: bool, mode: Mode, min_replica_size: int
 ) -> tuple[int | None, int]:
-    """The rank of the own replica group in the next step (None if it contributes zeros), and how many groups take part.
+    """Returns this replica group's rank in the next step (None if it contributes zeros) and the participant count.
 
     ``use_async_quorum``: the quorum was requested during the forward pass, so a group that heals misses this step.
     Otherwise it has healed before the step and takes part.

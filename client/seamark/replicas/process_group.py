@@ -1,4 +1,4 @@
-"""A process group across replica groups, which is replaced at every quorum and can be cut from any thread.
+"""A process group across replica groups, which is replaced at every quorum and can be aborted from any thread.
 
 It is not in torch's registries, so it does not interfere with the process groups of the training script.
 """
@@ -29,7 +29,10 @@ DROP_TIMEOUT = 5.0
 
 
 CREATION_PATIENCE = 0.5
-"""Seconds during which connections of a running creation are cut. It ends by its own timeout at the latest."""
+"""Seconds to keep shutting down the connections of a group that is being created, in order to abort it.
+
+If that fails, the creation ends at its own timeout.
+"""
 POLL_INTERVAL = 0.002
 CALL_TIMEOUT = 1.0
 """Seconds that the store's host has to accept a connection, before the next attempt."""
@@ -37,11 +40,11 @@ CALL_AGAIN = 0.02
 
 
 class GroupUnavailable(RuntimeError):
-    """There is no process group: none was created yet, or it was cut."""
+    """Raised when there is no process group, because none was created yet or it was aborted."""
 
 
 class _NcclGroup:
-    """An NCCL backend that is made at the first allreduce, because only its tensor tells the GPU."""
+    """An NCCL backend that is created at the first allreduce, because only the tensor identifies the device."""
 
     def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
         self.backend: Any = None
@@ -96,10 +99,11 @@ class ReconfigurableGroup:
             prefix: the prefix of the group's keys, which no other group uses.
             rank, size: of this process in the new group.
             timeout: seconds to reach the store's host, and to be answered by the store.
-            gone: whether one of the ranks was lost. It is asked so that ``cut`` can't come too early.
+            gone: returns whether one of the ranks was lost. This covers a ``cut`` that came before the creation
+                started.
 
         Raises:
-            GroupUnavailable: the group was cut meanwhile, or a rank was lost.
+            GroupUnavailable: the group was aborted meanwhile, or a rank was lost.
             torch.distributed.DistError: the store or a peer could not be reached.
         """
         self.cut()
@@ -159,7 +163,8 @@ class ReconfigurableGroup:
     def allreduce(self, tensor: torch.Tensor, op: Any = None) -> Any:
         """Start an allreduce of a tensor in place (SUM by default), and return torch's work object.
 
-        Raises a RuntimeError if there is no group, or if it is cut before all ranks have come to its first allreduce.
+        Raises a RuntimeError if there is no group, or if it is aborted before all ranks have reached its first
+        allreduce.
         """
         group = self._now()
         if self.backend == "nccl" and group.backend is None:
@@ -169,7 +174,10 @@ class ReconfigurableGroup:
         return group.allreduce([tensor], options)
 
     def _make_communicator(self, group: Any, device: torch.device) -> None:
-        """NCCL would do this in the first allreduce, and wait there without end for a rank that is lost."""
+        """Creates the NCCL communicator eagerly, in a way that can be cancelled.
+
+        NCCL would otherwise create it in the first allreduce, and wait there forever for a lost rank.
+        """
         deadline = time.monotonic() + self._timeout.total_seconds()
 
         def given_up() -> bool:
@@ -188,7 +196,7 @@ class ReconfigurableGroup:
         return group
 
     def cut(self) -> None:
-        """Free every thread that waits in the group, and drop the group. Any thread may call it, also repeatedly."""
+        """Aborts and drops the group, unblocking all threads that wait in it. Thread-safe and idempotent."""
         with self._lock:
             group, self._group = self._group, None
             loops, self._loops = self._loops, []

@@ -51,11 +51,11 @@ class ManagerError(RuntimeError):
 
 
 class QuorumTimeout(ManagerError, TimeoutError):
-    """The other ranks or replica groups did not come in time."""
+    """Raised when a quorum or commit vote times out, or the lighthouse is unreachable."""
 
 
 class RankSession:
-    """The connection of one rank.
+    """One rank's connection to a replica group's manager, served by a background thread.
 
     Args:
         context: a ZeroMQ context of this process.
@@ -192,7 +192,7 @@ class RankSession:
         try:
             socket.send_multipart(encode(message), zmq.NOBLOCK)
         except zmq.Again:
-            log.warning("the manager does not read: %s will be repeated", type(message).__name__)
+            log.warning("the manager is not reading its messages: %s will be sent again", type(message).__name__)
 
     def _receive(self, socket: zmq.Socket[Any]) -> bool:
         heard = False

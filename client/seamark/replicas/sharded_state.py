@@ -1,8 +1,8 @@
 """Sharded tensors (torch's ``DTensor``) in a state that one replica group sends to another one.
 
-A rank heals from the rank of the same number, which has the same shard. So only the local shard is sent, beside plain
-data that says how the tensor is divided. The receiver puts it onto its own device mesh, whose process groups are not
-those of the sender.
+A rank heals from the rank of the same number, which has the same shard. So only the local shard is sent, along with
+metadata that describes the sharding. The receiver puts it onto its own device mesh, whose process groups are not those
+of the sender.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from seamark._torch.distributed import PLACEMENTS
 
 SHARD = "seamark.sharded"
-"""The key by which the description of a sharded tensor is known."""
+"""The dict key that marks a serialized sharded tensor and holds its local shard."""
 
 
 def without_meshes(state: Any) -> Any:
@@ -42,11 +42,11 @@ def without_meshes(state: Any) -> Any:
 
 
 def with_meshes(state: Any, own_state: Callable[[], Any]) -> Any:
-    """The state as it was before ``without_meshes``, on the device meshes of this process.
+    """Reverses ``without_meshes``: rebuilds the sharded tensors in ``state`` on this process's device meshes.
 
     Args:
         state: the state of another replica group.
-        own_state: returns the state of this one, whose sharded tensors have the meshes.
+        own_state: returns this replica group's state, whose sharded tensors have the meshes.
 
     Raises:
         ValueError: this replica group has no such mesh.
@@ -114,7 +114,7 @@ def _sharded_in(value: Any) -> Iterator[Any]:
 
 
 def _name_of(mesh: Any) -> str:
-    """What two meshes have in common that divide a model in the same way, such as ``shard=4,tensor=2``."""
+    """Returns a name for a mesh's layout, such as ``shard=4,tensor=2``, which is equal for equivalent meshes."""
     names = mesh.mesh_dim_names or map(str, range(mesh.ndim))
     return ",".join(f"{name}={size}" for name, size in zip(names, mesh.shape, strict=True))
 

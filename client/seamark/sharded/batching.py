@@ -12,7 +12,7 @@ class PartIndex(int):
     stop: int
 
     def __new__(cls, index: int, stop: int) -> PartIndex:
-        """Make one from the index of the batch and the position after the part's last sample."""
+        """Creates a `PartIndex` from the batch's index and the part's exclusive end position."""
         made = super().__new__(cls, index)
         made.stop = stop
         return made
@@ -42,7 +42,7 @@ class Batching:
         self._given = done
 
     def spans(self, largest: int, skip: Collection[int], left_out: Collection[tuple[int, int]] = ()) -> Iterator[Span]:
-        """What is still to do, in parts of ``largest`` samples at most.
+        """Yields the remaining work in spans of at most ``largest`` samples.
 
         ``skip`` has numbers of batches to leave out, and ``left_out`` ranges of positions, with exclusive ends.
         """

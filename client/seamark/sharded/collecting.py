@@ -2,7 +2,7 @@
 
 A result counts once it is on disk and the coordinator has recorded its shard. This happens in one step for all that was
 saved within 0.2 s: first the results are written, then one message completes all their shards, and its answer brings
-the next ones. A killed process loses no more than that, and another one does it again.
+the next ones. A killed process loses no more than that, and another process repeats that work.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class ResultBatch(Batch):
     """A batch whose results are collected. Call ``save`` or ``fail`` once for each.
 
     Attributes:
-        indices: the numbers of its samples.
-        index: its number in its shard.
+        indices: the sample indices.
+        index: the batch's index in its shard.
     """
 
     def __init__(self, collector: Collector, batch: Batch, begin: int, end: int) -> None:
@@ -171,7 +171,7 @@ def batches(
         for batch in seamark.batches("inputs", size=len(files), batch_size=32, out="results", inputs=files):
             batch.save([infer(files[i]) for i in batch.indices])
 
-    Every batch is done exactly once, also if workers die. The loop ends when all batches of all ranks are done. Then
+    Every batch is done exactly once, even if workers die. The loop ends when all batches of all ranks are done. Then
     ``seamark.results(out)`` has the results in the order of the samples. If a batch fails, call ``batch.fail(error)``.
     To leave the loop early, do it after a ``save``: then other workers get the rest at once.
 

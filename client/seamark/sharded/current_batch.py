@@ -1,4 +1,4 @@
-"""What this process works on, in shared memory, so that it is known after a crash.
+"""Records this process's current shard and batch in shared memory, so that they are known after a crash.
 
 The agent reads the worker's progress page. The trainer reads what the workers of its DataLoader were loading.
 """
@@ -20,7 +20,7 @@ from seamark._worker.progress import InHand, ProgressPage
 MAX_LOADERS = 100
 _WORDS = 5
 _PF_EXITING = 0x4
-"""Among the flags in proc_pid_stat(5). A zombie has it, too."""
+"""The flag in proc_pid_stat(5) that marks an exiting or zombie process."""
 
 _page: ProgressPage | None = None
 
@@ -41,7 +41,7 @@ def set_in_hand(what: InHand | None) -> None:
 
 
 class LoaderMemory:
-    """What each worker of a DataLoader loads. Create it before the DataLoader starts its workers.
+    """Shared memory that records each DataLoader worker's current batch. Create it before the workers start.
 
     Args:
         fd: in a worker that was not forked, the descriptor of the trainer's memory.
@@ -65,7 +65,7 @@ class LoaderMemory:
             self._words[at] = os.getpid()
 
     def crashed(self) -> InHand | None:
-        """What a worker was loading that has ended since."""
+        """Returns the batch that a DataLoader worker was loading when it died, or None."""
         for at in range(0, len(self._words), _WORDS):
             pid, lease_id, batch, start, stop = self._words[at : at + _WORDS]
             if pid and _has_ended(pid):
@@ -78,7 +78,10 @@ loaders: LoaderMemory | None = None
 
 
 def _has_ended(pid: int) -> bool:
-    """Also while the process is ending: the DataLoader may see its sockets close before its exit is reported."""
+    """Returns whether a process has exited or is exiting.
+
+    The DataLoader may see a worker's sockets close before its exit is reported.
+    """
     try:
         fields = stat_fields(f"/proc/{pid}/stat")
     except OSError:

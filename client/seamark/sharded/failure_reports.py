@@ -29,7 +29,7 @@ def report_failure(kind: str, batch: int | Batch | None = None, text: str = "") 
     Args:
         kind: the kind of failure: spot_preemption, poison_input, oom, transient, timeout, hardware or unknown.
         batch: the batch that failed.
-        text: an explanation for people.
+        text: a human-readable explanation.
 
     Raises:
         ValueError: ``kind`` is not a kind of failure.
@@ -54,7 +54,7 @@ def _working() -> Shards:
 
 
 def watch_exceptions() -> None:
-    """Report the exception that ends this process."""
+    """Installs a ``sys.excepthook`` that reports uncaught exceptions to the coordinator."""
     global _watching
     if _watching:
         return

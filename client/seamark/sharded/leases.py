@@ -35,19 +35,21 @@ from seamark.sharded.shard import Batch, Shard
 log = logging.getLogger("seamark")
 
 SETTLE_INTERVAL = 0.2
-"""Seconds of work that are recorded together with ``complete(wait=False)``. A killed process loses no more than
-that."""
+"""The interval in seconds at which ``complete(wait=False)`` calls are recorded together.
+
+This bounds the work lost when a process is killed.
+"""
 MAX_LEASES = 512
-"""Shards that are leased with one request."""
+"""The maximum number of shards leased with one request."""
 LEAVE_TIMEOUT = 1.0
 """Seconds that ``Shards.leave`` waits for an answer."""
 DIGEST_LIMIT = 200
-"""Characters."""
+"""The maximum length of a result digest, in characters."""
 PREEMPTED_EXIT_CODE = 143
 
 
 class HostLeaves(SystemExit, Exception):
-    """This host goes away and gets no more shards: the process ends with exit code 143.
+    """Raised when this host is being drained and gets no more shards. The process exits with code 143.
 
     It is an ``Exception`` too, because a DataLoader passes nothing else from its workers to the trainer.
     """
@@ -106,7 +108,7 @@ class Shards:
             if before.nothing_left:
                 raise ShardError(f"all of {before!r} is done: call complete() after the loop over its batches")
             log.warning(
-                "%r comes again, because the loop called none of complete(), fail() and release() for it", before
+                "%r is yielded again, because the loop called none of complete(), fail() and release() for it", before
             )
         return self.current
 
@@ -128,7 +130,7 @@ class Shards:
         return self._shards(answer)
 
     def ahead(self, patience: float) -> Shard | None:
-        """Lease one more shard than this consumer holds. Raises a HostLeaves if this host goes away.
+        """Lease one more shard than this consumer holds. Raises a HostLeaves if this host is drained.
 
         Returns None if there is none within ``patience`` seconds. Then call it again, unless ``finished`` is set.
         """
@@ -144,7 +146,7 @@ class Shards:
         return Shard(self, self.spec, answer.lease)
 
     def complete(self, shard: Shard, digest: str) -> bool:
-        """Do what ``Shard.complete`` promises; the answer brings the next shard."""
+        """Implements ``Shard.complete``. The coordinator's reply may include the next shard."""
         if shard.never_given and not shard.lost:
             log.warning(
                 "%r is completed without its last %d samples, which no loop over its batches reached: "
@@ -170,7 +172,7 @@ class Shards:
         return self._accepted(shard, answer)
 
     def complete_later(self, shard: Shard, digest: str) -> None:
-        """Do what ``Shard.complete(wait=False)`` promises."""
+        """Implements ``Shard.complete(wait=False)`` by queuing the shard to be recorded with others."""
         if len(digest) > DIGEST_LIMIT:
             raise UnsendableError(f"digest may have {DIGEST_LIMIT} characters at most, and has more (CompleteShard)")
         self._done.append((shard, digest))
@@ -303,7 +305,7 @@ def open_shards() -> list[Shards]:
 
 
 def abandon(name: str) -> bool:
-    """Close what is open of a data set, because the training function has started again; False if nothing was open."""
+    """Closes this process's consumers of a data set after a restart. Returns False if none was open."""
     before = [shards for shards in _open if shards.spec.name == name]
     for shards in before:
         shards.abandon()
@@ -321,5 +323,5 @@ def most_at_once(before: int, elapsed: float) -> int:
 
 
 def _batch_number(batch: int | Batch | None) -> int:
-    """The number as messages have it: -1 for none."""
+    """Returns a batch's index for use in a message, or -1 for None."""
     return -1 if batch is None else int(batch.index if isinstance(batch, Batch) else batch)

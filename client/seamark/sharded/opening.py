@@ -28,9 +28,9 @@ def shards(
             shard.complete()
 
     The loop ends when every shard of every epoch is done, failed or quarantined. While other workers hold the last
-    shards, ``next`` waits, because these may come back. If this host goes away, it raises ``SystemExit(143)``. To leave
-    a loop early, call ``close()`` or use ``with``: then other workers get the open shards at once, and not only when
-    this process ends.
+    shards, ``next`` waits, because they may be released again. If this host is preempted or drained, it raises
+    ``SystemExit(143)``. To leave a loop early, call ``close()`` or use ``with``: then other workers get the open shards
+    at once, and not only when this process ends.
 
     Args:
         name: the name of the data set, unique in the job. All ranks pass the same arguments.
@@ -39,7 +39,7 @@ def shards(
         shuffle_seed: shuffles the samples, differently in each epoch; None keeps their order.
         epochs: passes over the data.
         inputs: identifies the data for the next run of the same name: the list of files, which are compared by name,
-            size and time, or a text such as a version.
+            size and modification time, or a string such as a version.
 
     Raises:
         ShardError: the coordinator refuses, or there is none.

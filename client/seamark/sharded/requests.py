@@ -86,7 +86,7 @@ class Line:
             self.ask(ReleaseShard, shard=0, lease_id=0)
 
     def ask_within(self, patience: float, message: type[Message], /, **fields: Any) -> ShardAnswer | None:
-        """The answer, which may be a refusal; None if there is none within ``patience`` seconds."""
+        """Sends a request and returns the reply, which may be a refusal, or None after ``patience`` seconds."""
         with self._lock:
             return self._exchange(self._new_request(message, **fields), ShardAnswer, patience)
 
@@ -135,7 +135,10 @@ class Line:
             self._wait_for_delivery()
 
     def _wait_for_delivery(self) -> None:
-        """A report has no answer. Messages keep their order, so the answer to a later query shows that it arrived."""
+        """Waits until the coordinator has received a failure report.
+
+        Reports have no reply, but messages keep their order, so the reply to a later query confirms delivery.
+        """
         # A request that holds the lock may wait for ever, and this call may be in a signal handler that interrupts it.
         if not self._lock.acquire(blocking=False):
             return
@@ -171,7 +174,7 @@ class Line:
 
     def _send(self, message: Message) -> None:
         if not self._agent.send(message.for_first_release() if self._agent.is_first_release else message):
-            log.debug("the agent does not read: the request is repeated")
+            log.debug("the agent is not reading its messages: the request will be sent again")
 
     def close(self, linger_ms: int = 0) -> None:
         """Close the connection."""

@@ -42,7 +42,7 @@ class ResultsError(RuntimeError):
 
 
 class Record(NamedTuple):
-    """What a process did of a shard in one step. Positions count from the shard's start.
+    """The range of a shard that one saved batch covers. Positions are relative to the start of the shard.
 
     The samples from ``start`` to ``stop`` have results. Those from ``begin`` to ``start`` and from ``stop`` to ``end``
     were left out. ``resumed_from`` is the lease with the samples before the first record of this lease; 0 if there are

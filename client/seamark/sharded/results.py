@@ -29,7 +29,10 @@ from seamark.sharded.result_files import (
 )
 
 _finished: dict[Path, Dataset] = {}
-"""The directories whose loop has ended in this process, where rank 0 writes the accepted leases, and not this one."""
+"""The result directories whose loop has ended in this process, if it is not rank 0.
+
+Only rank 0 writes the list of accepted leases, so other ranks ask the coordinator for it.
+"""
 
 
 class Results(Mapping[int, Any]):
@@ -90,7 +93,9 @@ def results(out: str | os.PathLike[str]) -> Results:
     directory = Path(out).absolute()
     spec = description(directory)
     if spec is None:
-        raise ResultsError(f"{directory} has no results: give the directory that seamark.batches() has as out")
+        raise ResultsError(
+            f"{directory} has no results: give the directory that was passed to seamark.batches() as out="
+        )
     if directory in _finished:
         with Shards(_finished[directory]) as shards:
             accepted = _accepted_leases(shards)
@@ -139,7 +144,7 @@ class EarlierRun:
     """The list of accepted leases that an earlier run left in a directory.
 
     Args:
-        directory: looked at before anything is leased.
+        directory: the result directory, which is inspected before anything is leased.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -54,7 +54,7 @@ class Batch:
 
     @property
     def indices(self) -> NDArray[np.int64]:
-        """The numbers of the batch's samples, of shape (stop - start,)."""
+        """The indices of the batch's samples, of shape (stop - start,)."""
         return self.shard.samples(self.start, self.stop)
 
 
@@ -110,11 +110,11 @@ class Shard:
 
     @property
     def indices(self) -> NDArray[np.int64]:
-        """The numbers of all samples of the shard, of shape (stop - start,); shuffled if the data set is."""
+        """The indices of all samples of the shard, of shape (stop - start,); shuffled if the data set is."""
         return self.samples(self.start, self.stop)
 
     def samples(self, start: int, stop: int) -> NDArray[np.int64]:
-        """The numbers of the samples at these positions in the order of the epoch."""
+        """The indices of the samples at these positions in the order of the epoch."""
         import numpy as np
 
         if self._spec.shuffle_seed < 0:
@@ -124,7 +124,7 @@ class Shard:
         return shuffled(start, stop, self._spec.size, self._spec.shuffle_seed, self.epoch)
 
     def batches(self, batch_size: int) -> Iterator[Batch]:
-        """The batches that are still to do: those after the last checkpoint, except quarantined ones.
+        """Yields the remaining batches: all after the last checkpoint, except quarantined ones.
 
         After running out of memory a batch comes in several parts, of ``batch_size`` times ``batch_size_scale``
         samples. The iterator ends early if the lease ends (``checkpoint`` returned False).
@@ -168,7 +168,7 @@ class Shard:
         return 0 if self._batching is None else self._batching.never_given
 
     def samples_up_to(self, index: int) -> int:
-        """Samples that are done once this batch is; 0 before ``batches`` is called."""
+        """Returns how many samples are done once batch ``index`` is done, or 0 before ``batches`` is called."""
         return 0 if self._batching is None else self._batching.reach(index)
 
     def checkpoint(self, batch: int | Batch) -> bool:
@@ -215,9 +215,9 @@ class Shard:
         """Report that the shard failed. The coordinator decides whether, when and where it is tried again.
 
         Args:
-            error: what happened.
+            error: the exception, or a description of the failure.
             batch: the batch that failed; by default the latest one from ``batches``.
-            kind: the kind of failure (docs/data/retries.md), if you know it better than ``error`` tells.
+            kind: the kind of failure (docs/data/retries.md), to override the kind inferred from ``error``.
 
         Returns:
             False if the lease has ended.
@@ -233,7 +233,7 @@ class Shard:
             return self._owner.report(self, FailShard, batch=batch, kind=kind, text=text, start=start, stop=stop)
 
     def release(self) -> bool:
-        """Give the shard back without a failure."""
+        """Returns the shard to the coordinator without reporting a failure."""
         self.open = False
         return self._owner.report(self, ReleaseShard)
 
@@ -257,11 +257,11 @@ class Shard:
 
 
 def kind_or_none(error: BaseException | str) -> str:
-    """The kind of failure that an exception tells; empty if it tells none."""
+    """Returns the failure kind of an exception, or an empty string if it can't be classified."""
     return kind_of(error) if isinstance(error, BaseException) else ""
 
 
 def text_of(error: BaseException | str) -> str:
-    """The traceback of an exception as a message takes it: short enough, and without passwords."""
+    """Formats an exception's traceback for a message, truncated and with passwords removed."""
     text = error if isinstance(error, str) else "".join(traceback.format_exception(error))
     return shortened_front(without_passwords(text), TEXT_LIMIT)

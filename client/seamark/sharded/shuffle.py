@@ -1,8 +1,8 @@
 """A shuffle that is computed for any part of the data set, without the rest and without memory.
 
 A Feistel network permutes the numbers below a power of four. Numbers beyond the size of the data set go through it
-again until they are within it (cycle walking: Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002). It
-mixes samples and does not hide them.
+again until they are within it (cycle walking: Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002). The
+permutation is not cryptographically secure.
 """
 
 from __future__ import annotations

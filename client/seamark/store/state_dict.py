@@ -37,8 +37,8 @@ class _Content(NamedTuple):
 class StateDict(MutableMapping[str, Any]):
     """A mapping of strings to JSON data, 64 kB in all. Each access is a round trip to the store.
 
-    ``known`` is the text when this process started. ``on_change`` gets the version and text of each change by this
-    rank.
+    ``known`` is the JSON document as it was when this process started. ``on_change`` gets the version and text of each
+    change by this rank.
     """
 
     def __init__(self, known: str, on_change: Callable[[int, str], None]) -> None:
@@ -48,7 +48,7 @@ class StateDict(MutableMapping[str, Any]):
         self._store = ""
 
     def bind(self, client: Any, store: str) -> None:
-        """Use this client from now on. If the store (an incarnation) is a new one, give it the latest text."""
+        """Binds the mapping to a store client. If the store has restarted, writes the latest known state to it."""
         self._client = client
         if self._known and store != self._store:
             while (there := self._exchange("", "")) != self._known:

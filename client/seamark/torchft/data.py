@@ -1,4 +1,4 @@
-"""Divides a data set among replica groups and their ranks."""
+"""Partitions a data set across replica groups and their ranks."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from torch.utils.data.distributed import DistributedSampler as _DistributedSampl
 
 
 class DistributedSampler(_DistributedSampler):  # type: ignore[misc] # torch has no type for it
-    """torch's sampler of this name, with one part for each rank of each replica group.
+    """A ``DistributedSampler`` with one partition for each rank of each replica group.
 
-    The parts don't depend on which replica groups live. The samples of a group that is away are left out.
+    The partitions don't depend on which replica groups are alive, so the samples of an absent group are skipped.
 
     Args:
         dataset: the data set.

@@ -13,14 +13,14 @@ from seamark.manager import ManagedWork, Manager
 
 
 class DistributedDataParallel(_DistributedDataParallel):  # type: ignore[misc] # torch has no type for it
-    """torch's module of this name, which averages over the replica groups that take part in the step.
+    """A ``DistributedDataParallel`` that averages gradients across the participating replica groups.
 
-    The manager makes the parameters equal in its first step. Buffers, such as the statistics of BatchNorm, stay those
-    of each replica group.
+    The manager makes the parameters equal in its first step. Buffers, such as the statistics of BatchNorm, stay local
+    to each replica group.
 
     Args:
         manager: the manager of this replica group.
-        module: the model. If its ranks share it (FSDP, tensor parallelism), use ``Manager.allreduce`` instead.
+        module: the model. If it is sharded (FSDP, tensor parallelism), use ``Manager.allreduce`` instead.
         options: the other arguments of torch's module.
     """
 
@@ -54,9 +54,9 @@ class _Work(dist.Work):  # type: ignore[misc] # torch has no type for it
 
 
 class _ReplicaGroups(dist.ProcessGroup):  # type: ignore[misc] # torch has no type for it
-    """What torch's module takes for its process group: one rank, and a sum over all replica groups.
+    """A stand-in process group for DDP, which has one rank and sums across all replica groups.
 
-    The sum tells which parameters have a gradient on any of them.
+    DDP uses the sum to find out which parameters have a gradient in any replica group.
     """
 
     def __init__(self, manager: Manager) -> None:

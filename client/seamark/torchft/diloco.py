@@ -1,7 +1,8 @@
 """DiLoCo (https://arxiv.org/abs/2311.08105), also in fragments (Streaming DiLoCo, https://arxiv.org/abs/2501.18512).
 
-Each replica group trains alone with an inner optimizer. Now and then an outer optimizer moves the parameters that all
-groups share. Its gradient is how far the groups have come from these parameters, on average.
+Each replica group trains alone with an inner optimizer. Periodically, an outer optimizer updates the parameters that
+all groups share. Its gradient is the pseudo-gradient: the average difference between the shared parameters and each
+group's local ones.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from seamark.torchft.shards import local, set_gradient
 
 MEGABYTE = 1 << 20
 BUCKET = 1024.0
-"""Megabytes of a bucket, unless the caller says how many."""
+"""The default bucket size, in megabytes."""
 
 
 class DiLoCo(InnerSteps):
-    """Synchronises the model within a ``with`` block, one fragment after the other::
+    """A context manager that runs DiLoCo, synchronising the model's fragments round-robin::
 
         with DiLoCo(manager, [model], inner_optimizer, outer_optimizer, sync_every=100):
             for batch in batches:
@@ -39,8 +40,9 @@ class DiLoCo(InnerSteps):
         manager: the manager of this replica group.
         model_fragments: the parts of the model, or the model as the only part.
         inner_optimizer: trains the model within this replica group.
-        outer_optimizer: moves the shared parameters: one optimizer for all fragments, or a list with one for each.
-        sync_every: after how many steps each fragment was synchronised once; a multiple of their number.
+        outer_optimizer: updates the shared parameters: one optimizer for all fragments, or a list with one for each.
+        sync_every: the number of inner steps in which every fragment is synchronised once; a multiple of the number of
+            fragments.
         backup_device: where the shared parameters are kept; the CPU if None.
         pin_memory: keep them in pinned memory, if there is a GPU and they are on the CPU.
         use_bucketization: send small tensors together, up to ``bucket_cap_mb`` megabytes.
@@ -73,7 +75,8 @@ class DiLoCo(InnerSteps):
             raise ValueError("DiLoCo needs Manager(use_async_quorum=False): a group has to heal before it synchronises")
         if not count or sync_every < 1 or sync_every % count:
             raise ValueError(
-                f"sync_every={sync_every} has to be a multiple of the number of fragments, {count}: they take turns"
+                f"sync_every={sync_every} has to be a multiple of the number of fragments, {count}: they are "
+                "synchronised round-robin"
             )
         if len(outer) != count:
             raise ValueError(f"there are {len(outer)} outer optimizers for {count} fragments: give one for each")
@@ -100,7 +103,7 @@ class DiLoCo(InnerSteps):
             manager.register_state_dict_fn(f"DiLoCo fragment {number}", fragment.load_state_dict, fragment.state_dict)
 
     def after_step(self) -> None:
-        """Count the step. Begin to synchronise a fragment, or end it."""
+        """Counts an inner step, and starts or finishes a fragment's synchronisation when it is due."""
         self._steps += 1
         if self._steps == self._interval - self._delay:
             self._manager.start_quorum()
@@ -146,7 +149,7 @@ class Fragment:
             }
 
     def begin(self) -> None:
-        """Begin to average how far the replica groups have come from the shared parameters."""
+        """Starts all-reducing the pseudo-gradients (shared minus local parameters)."""
         with torch.no_grad():
             self._gradients = [
                 self._shared[name].to(local(parameter).device) - local(parameter)
@@ -158,7 +161,7 @@ class Fragment:
         ]
 
     def end(self) -> bool:
-        """Wait for the average, and move the shared parameters by it. Returns whether the step was committed."""
+        """Waits for the all-reduce and steps the outer optimizer if the step commits. Returns whether it did."""
         for work, joined, tensors in self._sent:
             work.wait()
             if len(tensors) > 1:
@@ -199,13 +202,13 @@ class Fragment:
         return {"parameters": self._shared, "optimizer": self._optimizer.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over those of another replica group."""
+        """Loads the shared parameters and the outer optimizer's state from another replica group."""
         self._copy(state["parameters"], self._shared)
         self._optimizer.load_state_dict(state["optimizer"])
 
 
 def _joined(tensors: list[torch.Tensor], limit: int) -> list[tuple[torch.Tensor, list[torch.Tensor]]]:
-    """The tensors to send, each with those that it contains: neighbours of one type, up to ``limit`` bytes."""
+    """Buckets adjacent tensors of equal dtype and device, up to ``limit`` bytes. Returns (bucket, tensors) pairs."""
     groups: list[list[torch.Tensor]] = []
     room = 0
     for tensor in tensors:

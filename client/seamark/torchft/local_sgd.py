@@ -1,4 +1,4 @@
-"""LocalSGD (https://arxiv.org/abs/1805.09767): replica groups train alone, and sometimes average."""
+"""LocalSGD (https://arxiv.org/abs/1805.09767): replica groups train locally and periodically average parameters."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class LocalSGD(InnerSteps):
                 loss(model, batch).backward()
                 optimizer.step()
 
-    Each average is one step of the manager. If it is not committed, the replica group goes on with its own parameters.
+    Each average is one step of the manager. If it is not committed, the replica group keeps its own parameters.
     """
 
     def __init__(self, manager: Manager, model: nn.Module, optimizer: torch.optim.Optimizer, sync_every: int) -> None:
@@ -32,7 +32,7 @@ class LocalSGD(InnerSteps):
         self._steps = 0
 
     def after_step(self) -> None:
-        """Count the step."""
+        """Counts an optimizer step, and averages the parameters every ``sync_every`` steps."""
         self._steps += 1
         if self._steps >= self._sync_every:
             self.sync()

@@ -25,7 +25,10 @@ from seamark.torchft.process_group import MINUTE
 log = logging.getLogger(__name__)
 
 LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
-"""The address of a Seamark lighthouse, ``http://HOST:PORT``, if the user has not set ``SEAMARK_LIGHTHOUSE_ADDRESS``."""
+"""torchft's environment variable for the lighthouse, ``http://HOST:PORT``.
+
+It must point to a Seamark lighthouse, and applies if the user has not set ``SEAMARK_LIGHTHOUSE_ADDRESS``.
+"""
 FIRST = "default"
 """The key of the functions that are given to the constructor."""
 
@@ -44,9 +47,9 @@ class Manager(seamark.manager.Manager):
 
     Args:
         pg: ``ProcessGroupGloo`` or ``ProcessGroupNCCL``.
-        load_state_dict, state_dict: load and return the state of the training; ``register_state_dict_fn`` adds others.
+        load_state_dict, state_dict: load and return the training state; ``register_state_dict_fn`` adds others.
         lighthouse_addr: the address of a Seamark lighthouse; if None, ``SEAMARK_LIGHTHOUSE_ADDRESS``,
-            ``TORCHFT_LIGHTHOUSE``, or the lighthouse of the job or of your own suite on this host.
+            ``TORCHFT_LIGHTHOUSE``, or the lighthouse of the job or of your own cluster on this host.
         port, checkpoint_transport, quorum_retries: accepted, and not used.
         lighthouse_heartbeat_interval_seconds: replaces ``heartbeat_interval``.
 
@@ -90,9 +93,12 @@ class Manager(seamark.manager.Manager):
         self._state_lock = threading.RLock()
         """Held while the state changes outside of ``should_commit``, or is read."""
         self._state_changes = False
-        """Whether this thread holds it for a change."""
+        """Whether ``disallow_state_dict_read`` currently holds ``_state_lock``."""
         self._changes_within_step = False
-        """Whether the state has ever changed so. Then a copy is sent, because sending takes longer than reading."""
+        """Whether ``disallow_state_dict_read`` was ever called.
+
+        If so, a copy of the state is sent, because the transfer outlasts the lock.
+        """
         if (load_state_dict is None) != (state_dict is None):
             raise ValueError("give both state_dict and load_state_dict, or neither: one returns what the other loads")
         if load_state_dict is not None and state_dict is not None:
@@ -129,10 +135,10 @@ class Manager(seamark.manager.Manager):
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Add a part to the state that another replica group gets to heal.
+        """Registers additional state that is sent to other replica groups when they heal.
 
         Args:
-            key: its name, the same in all replica groups.
+            key: the name of this state, the same in all replica groups.
             load_state_dict: loads what another group's ``state_dict`` returned.
             state_dict: returns tensors and plain data.
 
@@ -144,7 +150,7 @@ class Manager(seamark.manager.Manager):
         self._functions[key] = (load_state_dict, state_dict)
 
     def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]) -> None:
-        """Do the same under a key of its own."""
+        """Calls `register_state_dict_fn` with the fixed key ``"set_state_dict_fns"``."""
         self.register_state_dict_fn("set_state_dict_fns", load_state_dict, state_dict)
 
     def _read_registered(self) -> dict[str, Any]:
@@ -180,11 +186,11 @@ class Manager(seamark.manager.Manager):
     # --- checkpoints ---------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, int]:
-        """The number of committed steps and of their batches, for a checkpoint of the training."""
+        """Returns the numbers of committed steps and batches, to be stored in a checkpoint."""
         return {"step": self._step, "batches_committed": self._batches_committed}
 
     def load_state_dict(self, state_dict: Mapping[str, int]) -> None:
-        """Continue from a checkpoint, whose parameters you have loaded."""
+        """Restores the step and batch counters from a checkpoint. Load the model's parameters yourself."""
         if self._future is not None:
             self.wait_quorum()  # its step must not be that of another state
         self._step, self._batches_committed = state_dict["step"], state_dict["batches_committed"]
@@ -227,10 +233,10 @@ class Manager(seamark.manager.Manager):
 
 
 def chosen_lighthouse(environ: Mapping[str, str]) -> str | None:
-    """The lighthouse that the environment names. That of the job's launcher counts only if the user has named none.
+    """Returns the lighthouse address from the environment, preferring the user's setting to the launcher's.
 
     Raises:
-        ValueError: ``TORCHFT_LIGHTHOUSE`` counts, and has no host or port.
+        ValueError: ``TORCHFT_LIGHTHOUSE`` is selected but has no host or port.
     """
     address, torchft = environ.get(LIGHTHOUSE_ADDRESS), environ.get(LIGHTHOUSE)
     if not torchft:
@@ -238,7 +244,7 @@ def chosen_lighthouse(environ: Mapping[str, str]) -> str | None:
     asked = lighthouse_address(torchft)
     if address and address != environ.get(JOB_LIGHTHOUSE):
         if asked != lighthouse_address(address):
-            log.warning("%s=%s is not used: %s=%s comes first", LIGHTHOUSE, torchft, LIGHTHOUSE_ADDRESS, address)
+            log.warning("%s=%s is not used: %s=%s takes precedence", LIGHTHOUSE, torchft, LIGHTHOUSE_ADDRESS, address)
         return address
     if not all(re.fullmatch(r"ipc://.+|tcp://[^/]+:\d+", endpoint) for endpoint in asked.split(",")):
         raise ValueError(

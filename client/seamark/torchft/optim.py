@@ -10,9 +10,10 @@ from seamark.manager import Manager
 
 
 class OptimizerWrapper(torch.optim.Optimizer):  # type: ignore[misc] # torch has no type for it
-    """Applies the gradients only if the step is committed.
+    """Wraps an optimizer so that it applies gradients only if the manager commits the step.
 
-    It is an ``Optimizer`` for schedulers, and has all attributes of the one that it wraps.
+    The wrapper subclasses ``Optimizer`` so that LR schedulers accept it, and exposes all attributes of the wrapped
+    optimizer.
 
     Args:
         manager: the manager of this replica group.
@@ -56,4 +57,4 @@ class OptimizerWrapper(torch.optim.Optimizer):  # type: ignore[misc] # torch has
 
 
 Optimizer = OptimizerWrapper
-"""The name under which ``seamark.torchft`` has it."""
+"""An alias of `OptimizerWrapper`, exported as ``seamark.torchft.Optimizer``."""

@@ -11,14 +11,14 @@ MINUTE = timedelta(seconds=60)
 
 
 class ProcessGroupGloo(ReconfigurableGroup):
-    """Gloo, for tensors on the CPU. ``timeout`` is that of its collectives."""
+    """A reconfigurable Gloo process group for CPU tensors. ``timeout`` applies to its collectives."""
 
     def __init__(self, timeout: float | timedelta = MINUTE) -> None:
         super().__init__("gloo", options.seconds("timeout", timeout))
 
 
 class ProcessGroupNCCL(ReconfigurableGroup):
-    """NCCL, for tensors on a GPU. ``timeout`` is that of its collectives."""
+    """A reconfigurable NCCL process group for GPU tensors. ``timeout`` applies to its collectives."""
 
     def __init__(self, timeout: float | timedelta = MINUTE) -> None:
         super().__init__("nccl", options.seconds("timeout", timeout))
@@ -33,7 +33,7 @@ class ProcessGroupBabyNCCL(ProcessGroupNCCL):
 
 
 class ProcessGroupXCCL(ReconfigurableGroup):
-    """For Intel's GPUs, which replica groups don't support. A loop that also runs on other devices can import it.
+    """A placeholder for the unsupported Intel GPU backend, so that multi-device scripts can still import it.
 
     Raises:
         NotImplementedError: always.
@@ -47,4 +47,4 @@ class ProcessGroupXCCL(ReconfigurableGroup):
 
 
 class ProcessGroupBabyXCCL(ProcessGroupXCCL):
-    """Can only be imported, like ``ProcessGroupXCCL``."""
+    """An importable placeholder that raises NotImplementedError when constructed, like ``ProcessGroupXCCL``."""

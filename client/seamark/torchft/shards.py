@@ -1,4 +1,4 @@
-"""The part of a parameter that this rank has, and gradients for it. A sharded parameter is a ``DTensor``."""
+"""Sets gradients for the local shard of a parameter, which may be a ``DTensor``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from seamark._torch.tensors import local as local
 
 
 def set_gradient(parameter: Any, gradient: torch.Tensor) -> None:
-    """Set the gradient of the part that this rank has."""
+    """Sets ``parameter.grad`` from the gradient of this rank's local shard."""
     if not hasattr(parameter, "device_mesh"):
         parameter.grad = gradient
         return

@@ -295,7 +295,7 @@ def test_the_end_of_a_child(tmp_path: Path, text: str, code: int, lives: int) ->
         assert list((tmp_path / "run" / "seamark").iterdir()) == []
     if lives > 1:
         assert "rank 0: " in job.text()
-    assert ("gives up after 10 short lives" in job.text()) == (lives == 10)
+    assert ("giving up after 10 consecutive early exits" in job.text()) == (lives == 10)
 
 
 KEEPS_NOTES = """

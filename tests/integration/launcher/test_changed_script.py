@@ -125,4 +125,4 @@ def test_without_daemons_the_new_process_names_the_module(script: Path, tmp_path
             rank.kill()
     assert [rank.returncode for rank in ranks] == [0, 0], said
     assert [text.count("different code") for text in said] == [0, 1], said
-    assert "changed since the job began, or not the same on all hosts: model.py. " in said[1]
+    assert "changed since the job began, or differ between hosts: model.py. " in said[1]

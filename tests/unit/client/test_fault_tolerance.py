@@ -259,7 +259,7 @@ def test_within_a_wrapped_function_the_timeouts_of_the_wrapper_count(
         client.start_section("step")
         client.end_section("step")
     assert client.calculate_and_set_hb_timeouts()
-    assert "do not count within a wrapped function" in told[0]
+    assert "do not apply within a wrapped function" in told[0]
     assert client.calculate_and_set_section_timeouts()
     client.start_section("step")
     assert page.timeouts == Timeouts(idle=60.0)

@@ -88,9 +88,9 @@ def test_slurm_tells_how_many_tasks_each_host_has(change: dict[str, str], local_
 @pytest.mark.parametrize(
     ("change", "sentence"),
     [
-        ({"SLURM_TASKS_PER_NODE": "4(x"}, "SLURM_TASKS_PER_NODE='4\\(x'.*not as Slurm writes"),
+        ({"SLURM_TASKS_PER_NODE": "4(x"}, "SLURM_TASKS_PER_NODE='4\\(x'.*not in the format that Slurm"),
         ({"SLURM_NODEID": "one"}, "SLURM_NODEID='one'"),
-        ({"SLURM_NODEID": "2"}, "says nothing of node 2"),
+        ({"SLURM_NODEID": "2"}, "has no entry for node 2"),
         ({"SLURM_JOB_ID": "x"}, "SLURM_JOB_ID='x' must be a whole number"),
         ({"SLURM_STEP_ID": None}, "SLURM_PROCID is not set: start this script with torchrun, srun"),
     ],
@@ -174,7 +174,7 @@ def test_rank_0_serves_the_lighthouse_unless_one_is_named() -> None:
     [
         ({"RANK": None}, "RANK or SLURM_PROCID is not set: start this script with torchrun"),
         ({"RANK": "five"}, "RANK='five' must be a whole number"),
-        ({"RANK": "8"}, "rank 8 of 8 .* is no place in a job"),
+        ({"RANK": "8"}, "rank 8 of 8 .* is out of range"),
         ({"LOCAL_RANK": "4"}, "local rank 4 of 4"),
         ({"MASTER_ADDR": None}, "MASTER_ADDR is not set"),
         ({"MASTER_ADDR": "10.1.2.3"}, "SEAMARK_INSECURE=1"),
@@ -229,7 +229,7 @@ def test_under_an_agent_no_monitor_is_forked(monkeypatch: pytest.MonkeyPatch) ->
     ("before", "sentence"),
     [
         ("import sys; sys.modules['torch'] = sys", "torch is imported already"),
-        ("import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()", "2 threads run"),
+        ("import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()", "2 threads are"),
     ],
 )
 def test_a_process_that_must_not_fork_is_refused(before: str, sentence: str) -> None:
@@ -262,4 +262,4 @@ def test_a_new_companion_hears_how_the_last_short_life_has_ended(capsys, command
     for fd in (monitor._woken, monitor._wake, monitor._memory):
         os.close(fd)
     assert [(one["is"], one.get("status")) for one in heard] == [("last", None), ("ended", status), ("gone", None)]
-    assert ("gives up after 10 short lives" in capsys.readouterr().err) == bool(status)
+    assert ("giving up after 10 consecutive early exits" in capsys.readouterr().err) == bool(status)

@@ -1,4 +1,4 @@
-"""What jobs did with the time of their ranks, and what each fault cost (``seamark report``)."""
+"""Messages for ``seamark report``: how jobs spent their rank time, and what each fault cost."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class JobTime(Part, frozen=True):
         queued: seconds in which the job waited for its first start. It had no ranks yet.
         productive: the ranks computed.
         starting: until the first step of the job.
-        checkpointing: all ranks stood still while one saved a checkpoint.
+        checkpointing: all ranks were stalled while one saved a checkpoint.
         repeating: the ranks computed steps again that a fault had undone.
         recovering: from a fault until all ranks computed again.
         waiting: ranks waited for a node, or for other ranks to finish.
@@ -55,7 +55,7 @@ class FaultCost(Part, frozen=True):
         rank: the rank that failed; -1 if it was none.
         rank_seconds: the time in which ranks did not compute anything new because of the fault.
         steps: how many steps the ranks had to repeat; -1 if unknown.
-        count: if a job fails very often, one record stands for so many faults with the same cause and host.
+        count: if a job fails very often, one record stands for this many faults with the same cause and host.
         state_source: where the state came from after the fault, as in ``Stamps``. If ranks differ, it is the farthest.
         step: the finished steps in that state; -1 if unknown.
         pause: seconds from the last step before the fault to the first one after it; 0 if unknown.
@@ -95,7 +95,7 @@ class ReportRequest(Message, frozen=True):
 
 
 class Report(Message, frozen=True):
-    """A part of the coordinator's accounts, oldest first. ``following`` is empty in the last part."""
+    """One page of the coordinator's accounting records, oldest first. ``following`` is empty on the last page."""
 
     type_id = 95
     direction = "coordinator -> operator"
@@ -106,4 +106,4 @@ class Report(Message, frozen=True):
     faults: list[FaultCost]
     following: Given = ""
     planned: list[FaultCost] = []
-    """The restarts that were no faults."""
+    """The planned restarts, which were not caused by faults."""

@@ -28,7 +28,7 @@ class Welcome(Message, frozen=True):
 
 
 class Refused(Message, frozen=True):
-    """A request was understood but not granted; ``reason`` is a sentence for people.
+    """A request was understood but not granted; ``reason`` is a human-readable explanation.
 
     If the request was forwarded, ``job``, ``member`` and ``incarnation`` say for which worker.
     """
@@ -57,7 +57,7 @@ class Refused(Message, frozen=True):
 
 
 class Acknowledged(Message, frozen=True):
-    """The report or order with this number was taken, now or before. ``note`` tells the user what follows from it."""
+    """Confirms that the request with this number was accepted, now or earlier. ``note`` explains the effect."""
 
     type_id = 6
     direction = "lighthouse, coordinator -> agent; agent -> coordinator"

@@ -15,14 +15,14 @@ VERSION = 1
 Name = Annotated[str, Meta(min_length=1, max_length=200)]
 Short = Annotated[str, Meta(max_length=200)]
 FOR_PEOPLE = {"cut": True}
-"""Marks a text for people: if it is longer than the limit, it is cut before it is sent (``fitting.py``)."""
+"""Marks a field as a human-readable string, which is truncated to its limit before sending (``fitting.py``)."""
 Remark = Annotated[str, Meta(max_length=200, extra=FOR_PEOPLE)]
 Text = Annotated[str, Meta(max_length=16_384, extra=FOR_PEOPLE)]
 Line = Annotated[str, Meta(extra=FOR_PEOPLE)]
 Given = Annotated[str, Meta(max_length=16_384)]
 """A value from the caller; refused if it is too long."""
 FilePath = Annotated[str, Meta(min_length=1, max_length=4_096)]
-"""The limit is that of the kernel."""
+"""A file path, limited to the kernel's maximum path length."""
 SharedText = Annotated[str, Meta(max_length=65_536)]
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Iteration = Annotated[int, Meta(ge=-1, le=2**53)]
@@ -49,8 +49,10 @@ class Message(Struct, frozen=True, omit_defaults=True):
     direction: ClassVar[str]
     answer: ClassVar[str] = ""
     verbatim: ClassVar[bool] = False
-    """The message contains names of files and values of variables, which may not be UTF-8 and arrive unchanged. In
-    other messages, question marks replace such characters."""
+    """Whether strings are sent byte for byte, as file names and environment variables may not be UTF-8.
+
+    In other messages, question marks replace invalid characters.
+    """
     passed_on: ClassVar[bool] = False
     """The message consists of parts that were decoded before, and goes to many peers: its fields are not checked
     again."""
@@ -61,11 +63,11 @@ class Message(Struct, frozen=True, omit_defaults=True):
 
 
 class Part(Struct, frozen=True, omit_defaults=True):
-    """Base of the structs inside messages; the rules for fields are the same."""
+    """The base class of structs nested in messages. Unknown and default fields are handled as in `Message`."""
 
 
 def by_number(base: type[Message]) -> dict[int, type[Message]]:
-    """The messages below ``base`` by their numbers.
+    """Returns the message classes derived from ``base``, keyed by ``type_id``.
 
     Raises: TypeError: two messages have the same number.
     """

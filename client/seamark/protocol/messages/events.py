@@ -139,7 +139,7 @@ class GroupMember(Part, frozen=True):
 
 
 class GroupStatus(Part, frozen=True):
-    """A group as of now.
+    """The current status of a group of ranks or replicas.
 
     ``reason`` explains the last quorum decision. ``settled`` is false while a restarted lighthouse still waits to hear
     from members. ``failures`` are those of members that have not come back.

@@ -1,4 +1,4 @@
-"""A job: its specification, its roster, and what agents start and stop of it."""
+"""Messages about a job: its specification, its roster, and the orders to start and stop its processes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class JobSpec(Part, frozen=True):
     worker_group: WorkerGroup = "node"
     """What policy ``min-healthy`` counts: ranks, or nodes on which all workers run."""
     cpu_binding: CpuBinding = "none"
-    """Which processors of its node each rank gets, in torchrun's terms."""
+    """Which CPUs of its node each rank gets, in torchrun's terms."""
     gpu_binding: GpuBinding = "none"
     """``single``: each rank sees only its own GPU."""
     runtime: SharedText = ""
@@ -73,12 +73,12 @@ class JobSpec(Part, frozen=True):
 
     @property
     def min_ranks(self) -> int:
-        """The least number of ranks."""
+        """The minimum number of ranks."""
         return self.min_nodes * self.nproc_per_node
 
     @property
     def max_ranks(self) -> int:
-        """The greatest number of ranks."""
+        """The maximum number of ranks."""
         return self.max_nodes * self.nproc_per_node
 
 
@@ -160,7 +160,7 @@ class JobEnded(Message, frozen=True):
 
 
 class PrepareJob(Message, frozen=True):
-    """The coordinator asks an agent to start the job's keeper before the roster comes: importing torch takes seconds.
+    """The coordinator asks an agent to start the job's fork server ahead of the roster, as importing torch is slow.
 
     With ``store`` the agent also reserves MASTER_PORT, starts the TCPStore service on MASTER_PORT+2, and answers when
     that listens.
@@ -188,9 +188,9 @@ class StoreReady(Message, frozen=True):
 
 
 class PrepareFailed(Message, frozen=True):
-    """An agent could not start the keeper or the TCPStore service; ``reason`` says what to do.
+    """An agent could not start the fork server or the TCPStore service; ``reason`` says what to do.
 
-    ``killed``: another process has killed the keeper while it started. This counts as a failed start, which may be
+    ``killed``: another process has killed the fork server while it started. This counts as a failed start, which may be
     repeated. ``unexpected``: an unexpected exception of a daemon has interrupted some step of the job's start, whatever
     the request.
     """
@@ -216,7 +216,7 @@ class JobCode(Message, frozen=True):
             comes, or the order to stop.
         not_copied: why the job has no copy of that Seamark.
         sources: by name, the first digest of each of the user's files that workers have loaded.
-        changed: those of them that a later worker has loaded with another content.
+        changed: the files in ``sources`` that a later worker has loaded with different content.
     """
 
     type_id = 107
@@ -245,9 +245,9 @@ class StopWorkers(Message, frozen=True):
     """The coordinator asks an agent to stop all workers of a job, before a restart of all or for good (``final``).
 
     ``abort``: why a worker ended the job. Workers that listen then have a moment to end by themselves.
-    ``hangs``: the job hangs. Workers in loops of ``seamark.track`` first say where they are.
-    ``succeeded``: the job has succeeded, and needs no last save from the memory of its hosts.
-    ``no_save``: the user does not wait for that save. This also ends one that an earlier order has begun.
+    ``hangs``: the job hangs. Workers in loops of ``seamark.track`` first report their stacks.
+    ``succeeded``: the job has succeeded, and needs no emergency checkpoint from the memory of its hosts.
+    ``no_save``: the user does not wait for the emergency checkpoint. This also cancels one that is in progress.
     """
 
     type_id = 58
@@ -276,7 +276,7 @@ class WorkersStopped(Message, frozen=True):
     job: Name
     generation: Count
     unknown: bool = False
-    """The agent had no record of the job, although the job goes on. If workers ran there, the host has rebooted."""
+    """Whether the agent had no record of a job that is still running. If workers ran there, the host has rebooted."""
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""

@@ -12,9 +12,9 @@ from msgspec import Meta
 from seamark.protocol.messages.base import Count, Duration, Message, Moment, Name, Part, Short, Text
 
 LOG_PIECE = 49_152
-"""Most bytes of a log in one message."""
+"""The maximum number of log bytes in one message."""
 STREAM_CHANGES = 2_048
-"""Most changes between stdout and stderr in one message."""
+"""The maximum number of switches between stdout and stderr in one message."""
 Output = Annotated[str, Meta(max_length=LOG_PIECE)]
 """Bytes of a log as text: those that are not UTF-8 are surrogate escapes, so ``encode(errors="surrogateescape")``
 returns the bytes."""
@@ -32,7 +32,7 @@ class RankLog(Part, frozen=True):
     written_at: Moment
     """Unix time of the last line."""
     identity: Short = ""
-    """Two nodes that share a log directory name the same file by the same text."""
+    """An identifier of the file that is equal on all nodes that share the log directory."""
 
 
 class ListLogs(Message, frozen=True):
@@ -109,6 +109,6 @@ class LogPiece(Message, frozen=True):
     problem: Text = ""
     """Why the agent can't read the log. The operator gets it as ``Refused``."""
     pause: Duration = 0.0
-    """If it is not 0, nothing was read, because many logs are read now: ask again after so many seconds."""
+    """Seconds to wait before retrying if the read was throttled and returned nothing; otherwise 0."""
     stream_changes: Annotated[list[Count], Meta(max_length=STREAM_CHANGES)] = []
-    """Positions in the bytes of ``text`` at which stderr begins and ends, in turn, as far as that is known."""
+    """Byte offsets in ``text`` at which stderr output alternately starts and ends, where known."""

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from seamark.protocol.messages.base import Count, Duration, Message, Name, Part, Remark, Short, Text
 
 ANSWER_EVERY = 10
-"""The lighthouse answers one of so many beats of a known node, and all of an unknown one. An answer costs as much as
-three beats."""
+"""The lighthouse answers one in this many heartbeats of a known node, and every heartbeat of an unknown node.
+
+An answer costs as much as three heartbeats.
+"""
 
 
 class NodeGpus(Part, frozen=True):
@@ -28,7 +30,7 @@ class NodeHello(Message, frozen=True):
 
     The lighthouse connects to ``address`` to see whether a silent node's host lives. ``draining`` says why the node
     takes no workers and its workers leave; it is empty for a node in service. ``unhealthy`` says why the node takes no
-    new jobs, although its workers go on. ``told_jobs``: the agent has just sent the rosters of all its jobs.
+    new jobs, although its workers keep running. ``told_jobs``: the agent has just sent the rosters of all its jobs.
     ``gpus``: None if the agent knows of no GPU.
     """
 
@@ -164,4 +166,4 @@ class NodeRefusals(Message, frozen=True):
     node: Name
     refused: Annotated[dict[Short, Count], Meta(max_length=20)]
     ago: Annotated[dict[Short, Duration], Meta(max_length=20)] = {}
-    """Seconds since each number last rose."""
+    """Seconds since each counter in ``refused`` last increased."""

@@ -53,11 +53,11 @@ class SubmitJob(Message, frozen=True):
     books: Given = ""
     host: Given = ""
     submitter: Remark = ""
-    """The user's login name, for other people."""
+    """The submitting user's login name, for display."""
 
 
 class FollowJob(Message, frozen=True):
-    """An operator asks for the job's status at each change in the next ten seconds, and repeats this to go on."""
+    """An operator subscribes to a job's status changes for ten seconds. Repeating the request renews that."""
 
     type_id = 41
     direction = "operator -> coordinator"
@@ -92,20 +92,20 @@ class JobStatus(Message, frozen=True):
     running_for: Duration
     datasets: list[DatasetStatus] = []
     notes: list[Text] = []
-    """What the ranks have told the user, oldest first."""
+    """The warnings that the ranks have sent to the user, oldest first."""
     unsaved: Text = ""
     """Why a save has failed, until a later one succeeds."""
     saved: Text = ""
-    """When the job has ended: a sentence on the newest step that is on the disk."""
+    """A message about the newest saved step, set once the job has ended."""
     tracked: bool = False
     """The script uses ``seamark.track``."""
     protection: Protection | None = None
-    """None if the job has no ranks."""
+    """Where the job's state is stored and what a failure would cost; None if the job has no ranks."""
     slowness: Slowness | None = None
     still_for: Duration = 0.0
     """Seconds since the last step, if the ranks are in their loops and that is far longer than usual; otherwise 0."""
     restarted_because: Text = ""
-    """The sentence of the last restart of all workers, which may be over before a status has shown it."""
+    """The reason for the last restart of all workers, which may be over before a status has shown it."""
     is_command: bool = False
     """Each worker is a command that starts the ranks of its node."""
 
@@ -118,7 +118,7 @@ class StopJob(Message, frozen=True):
     """An operator ends a job. ``grace``: seconds between SIGTERM and SIGKILL for its workers; 0: the default.
 
     ``preempted``: the job's own time to save replaces the usual 30 s of ``grace``, and a shorter time of a notice.
-    ``no_save``: the newest snapshot is not written to the disk. This also applies to a job that is ending already.
+    ``no_save``: the newest snapshot is not saved. This also applies to a job that is ending already.
     """
 
     type_id = 43
@@ -186,7 +186,7 @@ class Incident(Part, frozen=True):
     members: list[Member]
     stamps: dict[str, Stamps]
     started: dict[str, float]
-    """By member: when the keeper forked its replacement, or gave a spare process its rank."""
+    """By member: when the fork server forked its replacement, or gave a spare process its rank."""
     log_tail: list[Line]
     closed: bool = False
     """Later failures belong to another incident, although no quorum has ended this one."""
@@ -195,14 +195,14 @@ class Incident(Part, frozen=True):
     ended_generation: Iteration = -1
     """If all processes were restarted: the generation of the old ones."""
     last_step: Iteration = -1
-    """The finished steps of which the coordinator knew then. After a power cut, the last few are missing."""
+    """The finished steps known to the coordinator at the incident. After a power cut, the last few are missing."""
     last_step_date: Moment = -1.0
-    """Unix time at which it had heard of them."""
+    """The Unix time at which the coordinator learned of ``last_step``."""
     longest_pause: Duration = 0.0
-    """Seconds from then to the first step of the new processes. It counts if no rank knows its ``Stamps.pause``."""
+    """Seconds from ``last_step_date`` to the new processes' first step. Used if no rank knows its ``Stamps.pause``."""
 
     def for_first_release(self) -> Self:
-        """Without what release 0.1.0 refuses."""
+        """Returns a copy without the fields that release 0.1.0 refuses."""
         stamps = {member: stamps.for_first_release() for member, stamps in self.stamps.items()}
         return replace(
             self,
@@ -250,7 +250,7 @@ class NodeStatus(Part, frozen=True):
     """Messages of workers that the agent has refused, by reason."""
     unhealthy: Remark = ""
     refused_ago: dict[str, float] = {}
-    """Seconds since each number last rose."""
+    """Seconds since each counter in ``refused`` last increased."""
     software: Short = ""
     """The agent's release; empty for release 0.1.0."""
     state: Short = ""
@@ -270,7 +270,7 @@ class NodeStatus(Part, frozen=True):
     host: Short = ""
     """The IP address of its agent."""
     quarantine: Text = ""
-    """The evidence for which the node takes no jobs until ``seamark undrain``, whatever its state."""
+    """Why the node is quarantined. It takes no jobs until ``seamark undrain``, whatever its state."""
 
 
 class NodeEventsRequest(Message, frozen=True):
@@ -329,12 +329,12 @@ class MemberStatus(Part, frozen=True):
 
 
 class SlotHolder(Part, frozen=True):
-    """A job that has slots for which another one waits."""
+    """A job that occupies slots for which another job is waiting."""
 
     job: Name
     slots: Count
     since: Moment
-    """Unix time; -1 if unknown."""
+    """The Unix time since which the job has held slots; -1 if unknown."""
 
 
 class JobDetails(Part, frozen=True):
@@ -342,9 +342,9 @@ class JobDetails(Part, frozen=True):
 
     user: Remark = ""
     submitted_at: Moment = -1.0
-    """Unix time."""
+    """The Unix time at which the job was submitted."""
     lacks: Count = 0
-    """Slots that have to become free so that it can start; 0 if it does not wait for slots of other jobs."""
+    """How many more slots must become free for the job to start; 0 if it is not waiting for other jobs' slots."""
     holders: list[SlotHolder] = []
     finished: list[Name] = []
     """Members of a running job that have ended and are not missed."""
@@ -352,12 +352,12 @@ class JobDetails(Part, frozen=True):
 
 
 class HeadStatus(Part, frozen=True):
-    """A lighthouse or coordinator of a suite with several heads."""
+    """A lighthouse or coordinator of a cluster with several heads."""
 
     role: Short
     address: Text
     seen: Duration
-    """Seconds since its last sign in the database, or since the leader's start if there was none."""
+    """Seconds since this daemon's last heartbeat in the database, or since the leader's start if there was none."""
     leads: bool = False
     waits: bool = False
     """Whether this head is a standby that is ready to take over immediately."""
@@ -382,15 +382,15 @@ class CoordinatorStatus(Message, frozen=True):
     dropped: dict[str, int] = {}
     """Connections and messages that were refused, and frames that were not a message, by reason."""
     dropped_ago: dict[str, float] = {}
-    """Seconds since each number last rose."""
+    """Seconds since each counter in ``dropped`` last increased."""
     users: dict[str, str] = {}
-    """By job: its user, if that is not the user of the suite."""
+    """The user of each job that does not belong to the cluster's owner, keyed by job name."""
     absent_nodes: list[NodeStatus] = []
     """Nodes that are lost, and those that have left within a day. They are not in ``nodes``."""
     heads: list[HeadStatus] = []
-    """The daemons of a suite with a standby head."""
+    """The daemons of a cluster with a standby head."""
     details: dict[str, JobDetails] = {}
-    """By job."""
+    """Who submitted each job and what it waits for, keyed by job name."""
     gpus: list[GpuUse] = []
     incarnation: Text = ""
     """Identifies this start of a coordinator that runs inside the master's ``seamark run``; empty for all others."""
@@ -452,7 +452,7 @@ class LighthouseStatus(Message, frozen=True):
     beat_interval: Duration
     """Seconds between two heartbeats of a node in a cluster of this size."""
     lateness: Duration
-    """The greatest delay of its own timer, in seconds, in the last ten seconds or more."""
+    """The maximum delay of the lighthouse's timer, in seconds, in the last ten seconds or more."""
     wall_clock: Moment
     """Unix time of this answer: shows whether the clocks of the hosts agree (``seamark doctor``)."""
     dropped_ago: dict[str, float] = {}

@@ -1,4 +1,4 @@
-"""How fast a job trains, and which rank the others wait for. Dates are Unix times."""
+"""Messages about a job's step times and stragglers. Timestamps are Unix times."""
 
 from __future__ import annotations
 
@@ -6,35 +6,35 @@ from seamark.protocol.messages.base import Count, Duration, Message, Moment, Nam
 
 
 class StepTime(Part, frozen=True, array_like=True):
-    """The seconds of a measured step, and those of them in which the rank has computed."""
+    """The total duration of a measured step and the rank's compute time within it, in seconds."""
 
     step: Duration
     compute: Duration
 
 
 class CurvePoint(Part, frozen=True, array_like=True):
-    """A mean value at some date, such as the seconds that a step took."""
+    """One point of a time series: a timestamp and a mean value, such as the step time."""
 
     at: Moment
     value: Duration
 
 
 class Move(Part, frozen=True):
-    """Ranks of a job have made their first steps on another node."""
+    """Records when ranks of a job ran their first steps after moving to ``node``."""
 
     at: Moment
     node: Name
 
 
 class Slowness(Part, frozen=True):
-    """A job has become slower, or its ranks wait for one of them, or both.
+    """Describes a slowdown of a job, a straggler rank, or both.
 
     Attributes:
         step: the seconds that a step takes now.
         since, usual_step: when it has become slower, and what a step took before; -1 and 0 if it has not.
         rank, node: the rank that the others wait for; -1 if there is none.
-        computes, others_compute: the seconds of a step in which that rank computes, and a typical other one.
-        usually_computes: the same for that rank earlier; 0 unless it has slowed down more than the others.
+        computes, others_compute: the compute time per step of the straggler and of a typical other rank, in seconds.
+        usually_computes: the straggler's earlier compute time; 0 unless it has slowed down more than the others.
         host_is_suspect: that rank has been much slower than before for a long time, and the other hosts are not.
     """
 
@@ -60,13 +60,13 @@ class PaceRequest(Message, frozen=True):
 
 
 class Pace(Message, frozen=True):
-    """The coordinator tells the step times of a job, as far as they were measured since its own start.
+    """The coordinator's reply with the step times of a job, as measured since the coordinator started.
 
     Attributes:
         command: the job's script with its arguments.
-        computes: by member, the seconds of a step in which it computes now.
+        computes: by member, the current compute time per step, in seconds.
         at_risk: by place of ``Protection.kept``, the finished steps that were not there yet.
-        snapshot: the seconds that a step has lost by its snapshot.
+        snapshot: the snapshot overhead per step, in seconds.
         warm_spare: the share of the time in which a spare was warm.
     """
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from seamark.protocol.messages.base import Count, Duration, Fraction, Iteration, Moment, Part, Short, Text
 
 IN_MEMORY, ON_OTHER_HOST, ON_DISK = PLACES = ("memory", "other host", "disk")
-"""Where a step can be kept, in the words of ``Stamps.state_source``."""
+"""The storage tiers that can hold a step's state, named as in ``Stamps.state_source``."""
 
 
 class SnapshotReport(Part, frozen=True):
-    """The snapshots of a training, as its rank 0 knows them.
+    """The snapshot status of a run, as seen by rank 0.
 
     Attributes:
         step: the finished steps at this moment.
         in_memory: the newest step of which all ranks have a snapshot; -1 for none.
         on_other_host: the newest one that survives the loss of any host.
-        seconds, share: what a step loses by its snapshot, and the share of the time that all have taken
+        seconds, share: the snapshot overhead per step, and the fraction of time spent on snapshots
             since the last restart; 0 until that is measured.
         has_room: whether the hosts have memory for snapshots.
         wants_copies, has_room_for_copies: whether snapshots should go to other hosts, and whether they can.
@@ -34,14 +34,14 @@ class SnapshotReport(Part, frozen=True):
 
 
 class KeptStep(Part, frozen=True):
-    """The newest step in one place, and the seconds since it is there; -1 if this coordinator has not seen it come."""
+    """The newest step in one storage tier, and its age in seconds (-1 if this coordinator did not see it arrive)."""
 
     step: Count
     age: Moment = -1.0
 
 
 class Protection(Part, frozen=True):
-    """How safe the steps of a job are.
+    """Describes where a job's state is stored, and how many steps a failure would lose.
 
     Attributes:
         kept: by place, the newest step there.
@@ -52,7 +52,7 @@ class Protection(Part, frozen=True):
         dropped: why the job has less protection than it should; empty if it has all.
         host_loss: the finished steps that the loss of a host would undo, if the directory outlives it.
         next_save: as in ``SnapshotReport``.
-        directory: the path or URL of the present training's saves.
+        directory: the path or URL of the current run's checkpoints.
     """
 
     kept: dict[str, KeptStep] = {}

@@ -149,8 +149,10 @@ class MemberFaulted(Message, frozen=True):
     cause: Cause
     occurred_at: Moment
     holds: Duration = 0.0
-    """0.0: a fault. Otherwise the member makes no progress, and may wait for another one. This is a fault only when all
-    members report it; each report is valid for so many seconds."""
+    """How many seconds a stall report stays valid, or 0.0 for an actual fault.
+
+    A stalled member may just be waiting for another one, so a stall is a fault only when all members report it.
+    """
 
 
 class StoreLost(Message, frozen=True):

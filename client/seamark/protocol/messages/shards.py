@@ -33,15 +33,15 @@ class Dataset(Part, frozen=True):
         return self.per_epoch * self.epochs
 
     def places(self, shard: int) -> tuple[int, int]:
-        """The first place of a shard in the order of its epoch, and the place after its last."""
+        """Returns the half-open range of a shard's positions in the sample order of its epoch."""
         start = shard % self.per_epoch * self.shard_size
         return start, min(self.size, start + self.shard_size)
 
 
 class LeftOut(Part, frozen=True):
-    """Quarantined samples of a shard: places from ``start`` to before ``stop``, counted from the start of the shard.
+    """A half-open range of quarantined samples, relative to the start of the shard.
 
-    ``batch``: the number of the batch with these samples, which is another one with another batch size.
+    ``batch`` is the index of the batch that contained the samples, which depends on the batch size.
     """
 
     batch: Count
@@ -106,7 +106,7 @@ class OpenShards(ShardRequest, frozen=True):
     inputs: Short = ""
 
     def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses: it begins from the start in any case."""
+        """Returns a copy without ``inputs``, which release 0.1.0 refuses. That release never resumes a data set."""
         return replace(self, inputs="")
 
 
@@ -114,8 +114,8 @@ class LeaseShard(ShardRequest, frozen=True):
     """A consumer asks for a shard; if it holds one already, it gets that again.
 
     To read ahead, a consumer names its latest lease in ``after``, and gets another one in addition. ``exact``: the
-    lease may have ``samples``, ``resumed_from`` and ``left_out``, which release 0.1.0 refuses. ``most``: number of
-    leases that may come at once, if they are ready.
+    lease may have ``samples``, ``resumed_from`` and ``left_out``, which release 0.1.0 refuses. ``most``: the maximum
+    number of leases that may come at once, if they are ready.
     """
 
     type_id = 81
@@ -185,7 +185,7 @@ class FailShard(ShardRequest, frozen=True):
     """A consumer could not finish a shard.
 
     ``kind``: the kind of failure, if the worker knows it; ``batch``: the batch that failed, or -1. ``start``, ``stop``:
-    its places in the shard; ``stop`` 0: not known.
+    its sample range in the shard; ``stop`` 0: not known.
     """
 
     type_id = 84
@@ -349,7 +349,7 @@ class ShardDecision(Part, frozen=True):
     node: Short
     batch: Annotated[int, Meta(ge=-1)]
     at: Moment
-    """By the coordinator's monotonic clock."""
+    """The time of the decision on the coordinator's monotonic clock."""
     kind: Short
     """The kind of failure."""
     evidence: Text
@@ -385,4 +385,4 @@ class DatasetStatus(Part, frozen=True):
     quarantined: Count
     failed: Count
     skipped: Count
-    """Quarantined batches of shards that went on."""
+    """The number of quarantined batches that were skipped while the rest of their shards continued."""

@@ -1,4 +1,4 @@
-"""Warm spares: free nodes that have a running job's keeper ready, and drains that wait for one."""
+"""Messages about warm spares (free nodes with a running job's fork server ready) and drains that wait for them."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from seamark.protocol.messages.jobs import JobSpec
 
 LONGEST_IMPORTS = 1_000_000
 Imports = Annotated[str, Meta(max_length=LONGEST_IMPORTS)]
-"""What a worker has imported, as its keeper has packed it. Only keepers read it."""
+"""A worker's imports, as serialized by its fork server. Only fork servers parse this string."""
 WarmState = Literal["starting", "ready", "failed"]
 
 
 class KeepWarm(Message, frozen=True):
-    """The coordinator asks the agent of a free node to start the keeper of a job that runs elsewhere.
+    """The coordinator asks the agent of a free node to start the fork server of a job that runs elsewhere.
 
-    The order comes again with ``imports``, which spare processes then make. ``gpus`` are those that the job would get
-    there now; None if its environment decides.
+    The order comes again with ``imports``, which spare processes then preload. ``gpus`` are those that the job would
+    get there now; None if its environment decides.
     """
 
     type_id = 120
@@ -36,8 +36,8 @@ class KeepWarm(Message, frozen=True):
 class WarmReport(Message, frozen=True):
     """An agent tells the coordinator of all its warm jobs: after each change, and after each ``Welcome.tell_warm``.
 
-    A job is listed as failed once, and then no more. ``staying``: the node drains, and the ranks of these jobs go on
-    until they are told to move.
+    A job is listed as failed once, and then no more. ``staying``: the node drains, and the ranks of these jobs keep
+    running until they are told to move.
     """
 
     type_id = 121
@@ -48,7 +48,7 @@ class WarmReport(Message, frozen=True):
 
 
 class WarmOrder(Message, frozen=True):
-    """The coordinator tells an agent to end a warm keeper, to let staying ranks move, or to send ``JobImports``."""
+    """The coordinator tells an agent to stop a warm fork server, let staying ranks move, or send ``JobImports``."""
 
     type_id = 122
     direction = "coordinator -> agent"

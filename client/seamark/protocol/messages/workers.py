@@ -94,13 +94,13 @@ class WorkerExited(Message, frozen=True):
     iteration: Iteration = -1
     drains: Remark = ""
     oom_kill: bool = False
-    """Since the last exit, the kernel has killed a process of this node's suite because memory ran out."""
+    """Whether the kernel's OOM killer has killed one of the cluster's processes on this node since the last exit."""
     hang: Text = ""
     """Why the agent ended a worker that gave no sign of life."""
 
 
 class Reached(Part, frozen=True):
-    """How far a rank got from the start of its process or iteration to the end of it.
+    """The progress that a rank made during one process lifetime or iteration.
 
     Attributes:
         iteration, call: which iteration it was, and of which wrapped call.
@@ -109,10 +109,10 @@ class Reached(Part, frozen=True):
         has_saved: it saved something, perhaps without saying at which step.
         weights: a checksum of the weights with which it began; 0 if unknown.
         error: a checksum of the exception that ended the iteration.
-        interrupted: that was another rank's exception.
+        interrupted: whether the exception came from another rank.
         limits_itself: the script limits its restarts, with ``RetryController``.
         training: the number of the ``track`` or ``call.live`` in the job that ``saved_step`` belongs to.
-        finished: the steps of its latest training that are done; -1 if the agent does not tell them.
+        finished: the steps of its latest run that are done; -1 if the agent does not tell them.
     """
 
     iteration: Count = 0
@@ -182,12 +182,12 @@ class Stamps(Part, frozen=True):
     state_source: Short = ""
     """Where the rank's state has come from (``CallWrapper.state_source``); empty: not known."""
     step: Iteration = -1
-    """The finished steps in that state; -1: not known."""
+    """The number of finished steps in the restored state; -1 if unknown."""
     pause: Duration = 0.0
     """Seconds from the last step before the restart to the first one after it; 0 if the rank's host can't tell."""
 
     def for_first_release(self) -> Self:
-        """Without what release 0.1.0 refuses."""
+        """Returns a copy without the fields that release 0.1.0 refuses."""
         return type(self)(
             self.told, self.aborted, self.left, self.joined, self.answered, self.group_ready, self.first_step
         )
@@ -219,7 +219,7 @@ class Whereabouts(Part, frozen=True):
 
 
 class Timeline(Message, frozen=True):
-    """A worker tells the coordinator, through its agent, how long its way from a fault to the next step took.
+    """A worker reports the timeline of a restart, from the fault to the next step, to the coordinator via its agent.
 
     With ``whereabouts`` the message comes at once, from the worker or from its agent, and says nothing else.
     ``plain_loop``: it is about a loop outside of the wrapper, which has no iterations.
@@ -237,7 +237,7 @@ class Timeline(Message, frozen=True):
     plain_loop: bool = False
 
     def for_first_release(self) -> Self:
-        """Without what release 0.1.0 refuses."""
+        """Returns a copy without the fields that release 0.1.0 refuses."""
         return replace(self, stamps=self.stamps.for_first_release(), plain_loop=False)
 
 
@@ -258,10 +258,11 @@ class SaveReport(Part, frozen=True):
 
 
 class TrainingReport(Part, frozen=True):
-    """The ranks take up the training with this directory, which is empty if it has none.
+    """Reports that the ranks start or resume the run whose checkpoint directory is ``training`` (empty if none).
 
-    With ``saves``, a host instead begins the last save of that training, and knows of so many ``finished`` steps.
-    This travels like a ``SaveReport``. It has no ``step``, so earlier releases can't take it for one.
+    If ``saves`` is set, it instead reports that a host has started the run's emergency checkpoint, and ``finished`` is
+    the number of finished steps known to that host. The report is sent like a ``SaveReport``, but has no ``step``, so
+    earlier releases can't mistake it for one.
     """
 
     training: Text

@@ -8,11 +8,11 @@ __all__ = ["CheckpointTransport", "HTTPTransport"]
 
 
 class CheckpointTransport:
-    """Takes any arguments, and has no effect."""
+    """A no-op stand-in for torchft's ``CheckpointTransport``, which accepts any arguments."""
 
     def __init__(self, *arguments: object, **named: object) -> None:
         ignore(type(self).__name__, "all arguments")
 
 
 class HTTPTransport(CheckpointTransport):
-    """Takes any arguments, and has no effect."""
+    """A no-op stand-in for torchft's ``HTTPTransport``, which accepts any arguments."""

@@ -6,4 +6,4 @@ from seamark.torchft.checkpointing import CheckpointTransport
 
 
 class PGTransport(CheckpointTransport):
-    """Takes any arguments, and has no effect."""
+    """A no-op stand-in for torchft's ``PGTransport``, which accepts any arguments."""

@@ -460,7 +460,7 @@ def test_a_forked_child_is_refused_and_a_process_may_end_without_a_close(place: 
     environ = {**os.environ, "SEAMARK_LIGHTHOUSE_ADDRESS": place.address, "SEAMARK_LIGHTHOUSE_EVENTS": place.events}
     done = subprocess.run([sys.executable, "-c", FORKED], env=environ, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "make another one here" in done.stdout
+    assert "create a new listener after the fork" in done.stdout
 
 
 @pytest.mark.parametrize(

@@ -30,4 +30,4 @@ def test_only_a_module_with_other_code_is_named(tmp_path: Path, monkeypatch: pyt
                 loader(name, str(path)).get_code(name)
             same_files.compare(store, "start")
     (message,) = caplog.messages
-    assert "not the same on all hosts: model.py. Ranks may run different code" in message
+    assert "differ between hosts: model.py. Ranks may run different code" in message

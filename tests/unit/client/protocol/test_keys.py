@@ -50,11 +50,11 @@ def test_str_and_repr_of_a_key_hide_its_secret(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("", "is no key"),
-        ("name = ", "is no key"),
+        ("", "is not a valid key file"),
+        ("name = ", "is not a valid key file"),
         ('name = "a"\nrole = "king"\n', "role"),
         ('name = "../a"\nrole = "node"\n', "name"),
-        (b"\xff", "is no key"),
+        (b"\xff", "is not a valid key file"),
     ],
 )
 def test_an_invalid_key_file_is_refused_with_its_path(directory: Path, text: str | bytes, said: str) -> None:
@@ -241,7 +241,7 @@ def test_arbitrary_file_content_is_refused_with_the_path_of_the_file(content: by
     with tempfile.NamedTemporaryFile() as file:  # mode 0600
         file.write(content)
         file.flush()
-        with pytest.raises(KeysError, match="is no key") as caught:
+        with pytest.raises(KeysError, match="is not a valid key file") as caught:
             read(Path(file.name))
         assert file.name in str(caught.value)
 

@@ -39,7 +39,8 @@ def test_a_variable_without_effect_is_named(caplog: pytest.LogCaptureFixture) ->
     assert not caplog.text, "both are the same"
     chosen_lighthouse({"TORCHFT_LIGHTHOUSE": TORCHFT, "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://head:1"})
     assert (
-        f"TORCHFT_LIGHTHOUSE={TORCHFT} is not used: SEAMARK_LIGHTHOUSE_ADDRESS=tcp://head:1 comes first" in caplog.text
+        f"TORCHFT_LIGHTHOUSE={TORCHFT} is not used: SEAMARK_LIGHTHOUSE_ADDRESS=tcp://head:1 takes precedence"
+        in caplog.text
     )
 
 

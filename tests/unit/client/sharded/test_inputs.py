@@ -50,7 +50,7 @@ def test_a_short_text_is_kept_and_a_long_one_is_hashed() -> None:
 
 
 def test_a_missing_file_or_a_single_path_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"inputs: .*missing: No such file or directory: give files, or a text"):
+    with pytest.raises(ValueError, match=r"inputs: .*missing: No such file or directory: give files, or a version"):
         digest_of([tmp_path / "missing"])
     with pytest.raises(ValueError, match="is a path: give a list of files"):
         digest_of(str(tmp_path))

@@ -362,7 +362,7 @@ def test_a_loop_that_never_calls_complete_gets_a_warning_and_then_an_error(
         for leased in seamark.shards("set", size=8, shard_size=4):
             for batch in leased.batches(2):
                 leased.checkpoint(batch.index)
-    assert "comes again, because the loop called none of complete(), fail() and release() for it" in caplog.text
+    assert "is yielded again, because the loop called none of complete(), fail() and release() for it" in caplog.text
 
 
 # --- through a DataLoader, in this process -----------------------------------------------------------------------
