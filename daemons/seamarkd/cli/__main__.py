@@ -1,4 +1,4 @@
-"""``python -m seamarkd.cli``: the ``seamark`` command without its script."""
+"""Entry point for ``python -m seamarkd.cli``, which is equivalent to the ``seamark`` command."""
 
 from seamarkd.cli.main import main
 

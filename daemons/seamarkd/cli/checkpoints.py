@@ -46,7 +46,7 @@ def checkpoints() -> None:
       seamark checkpoints export s3://bucket/run model/      safetensors, as from_pretrained reads them
       seamark checkpoints export --step 1200 . weights.pt    a state_dict for torch.load
 
-    To train on from an earlier step, add --resume-step N to the job's command (docs/train/buckets.md).
+    To resume from an earlier step, add --resume-step N to the job's command (docs/train/buckets.md).
     """
 
 
@@ -88,13 +88,13 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
     type=click.IntRange(min=1),
     default=2_000,
     show_default=True,
-    help="The size of the files in a directory. The export needs about so much memory.",
+    help="The size of each safetensors file in an OUTPUT directory. The export needs about this much memory.",
 )
 def export(location: str, output: Path, step: int | None, name: str | None, shard_megabytes: int) -> int:
-    """Writes the whole weights of a model in LOCATION, under the names of its state_dict.
+    """Exports the full weights of a model saved in LOCATION, with the keys of its state_dict.
 
     OUTPUT is a directory for safetensors, a file that ends in .safetensors, or one in .pt for torch.load. The shards of
-    FSDP2 and tensor parallelism are joined. No existing file is replaced.
+    FSDP2 and tensor parallelism are merged. No existing file is replaced.
     """
     from seamark._storage import export as exporting
     from seamark._storage.catalog import StepContents
@@ -125,14 +125,14 @@ def _steps_in(location: str) -> list[SavedStep]:
     from seamark._storage.catalog import steps_in, trainings_in
 
     if not urls.is_url(location) and not os.path.isdir(location):
-        raise CheckpointError(f"{location} is no directory")
+        raise CheckpointError(f"{location} is not a directory")
     return [saved for training in trainings_in(location) for saved in steps_in(training)]
 
 
 def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedStep:
     steps = [saved for saved in steps if saved.directory == location] or steps
     if len(trainings := dict.fromkeys(urls.relative(saved.directory) for saved in steps)) != 1:
-        raise CheckpointError(f"name one of these trainings: {listed(trainings)}" if steps else _nothing_in(location))
+        raise CheckpointError(f"choose one of these runs: {listed(trainings)}" if steps else _nothing_in(location))
     complete = [saved for saved in steps if saved.is_complete]
     if wanted := [saved for saved in complete if step in (None, saved.step)]:
         return wanted[-1]
@@ -141,7 +141,7 @@ def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedSte
 
 
 def _nothing_in(location: str) -> str:
-    return f"{location} has no checkpoint. --auto-resume removes those of a run when it has finished"
+    return f"{location} has no checkpoint. --auto-resume deletes the checkpoints of a finished run"
 
 
 def _damage_of(saved: SavedStep) -> str:

@@ -1,4 +1,4 @@
-"""Commands that change a running suite: cancel and fail for jobs; drain, undrain and forget for nodes."""
+"""Commands that change a running cluster: cancel and fail for jobs; drain, undrain and forget for nodes."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
 @click.command()
 @click.argument("job")
 @click.option("--reason", default="by seamark cancel", show_default=True, help="Shown as the job's result.")
-@click.option("--no-save", is_flag=True, help="Skip the last save, also if the job is ending already.")
+@click.option("--no-save", is_flag=True, help="Skip the emergency checkpoint, even if the job is already stopping.")
 @config_option
 def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
     """Ends JOB. Its workers get SIGTERM, and SIGKILL a moment later. seamark status lists the jobs.
 
-    If the job has snapshots in memory, the newest good one is written to the disk before the job ends.
+    If the job has snapshots in memory, the newest good one is saved as a checkpoint before the job ends.
 
     \b
     Examples:
@@ -52,7 +52,7 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
 
 
 INJECT_TIMEOUT = REPEAT_INTERVAL
-"""``seamark fail`` gives up before its request would be repeated, because that would inject a second failure."""
+"""Timeout of ``seamark fail``. It expires before the request is retried, which would inject a second failure."""
 
 
 @click.command()
@@ -114,7 +114,7 @@ def drain(node: str, reason: str, config: Path | None) -> int:
       seamark undrain gpu-07
     """
     answer = ask_coordinator(config, lambda number: DrainNode(number, node, reason), Acknowledged)
-    click.echo(f"{node} drains: seamark status shows how many of its slots are still used")
+    click.echo(f"{node} is draining: seamark status shows how many of its slots are still used")
     if answer.note:
         click.echo(answer.note)
     return 0
@@ -142,7 +142,7 @@ def forget(nodes: tuple[str, ...], config: Path | None) -> int:
     """Removes lost nodes that will not come back.
 
     seamark status reports a lost node, and exits with 1, until the node is back or is removed here. The number of its
-    faults is removed, too. A node that sends heartbeats is not removed: to take it out of the suite, run seamark down
+    faults is removed, too. A node that sends heartbeats is not removed: to take it out of the cluster, run seamark down
     on its host. A removed node that comes back is a new one.
 
     \b
@@ -172,7 +172,7 @@ def _forget_in_coordinator(settings: Settings, node: str) -> None:
 
 
 def _forget_in_lighthouse(settings: Settings, node: str) -> None:
-    """The lighthouse may know the node, too: it keeps silent nodes if its own network may have failed."""
+    """Removes a node from the lighthouse, which keeps silent nodes when its own network may have failed."""
     with DaemonClient(connectable(settings.lighthouse.address), settings.key("operator")) as lighthouse:
         lighthouse.ask(StatusRequest, LighthouseStatus, ANSWER_TIMEOUT)
         if takes_new_fields(lighthouse.release):

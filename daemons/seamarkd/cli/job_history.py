@@ -1,4 +1,4 @@
-"""The jobs of a run, which may each have had another machine. It is a stored format.
+"""Stores the history of a run's jobs, each of which may have run on a different machine. The format is persistent.
 
 ``seamark run`` keeps one file for each job in ``history`` beside the standalone jobs, and a copy in ``_seamark.jobs``
 in the checkpoint directory. Each update has a new name, ``RUN.JOB.TIME.json``, so that it also works on a mount.
@@ -28,11 +28,12 @@ PATIENCE = 5.0
 
 
 class PastJob(msgspec.Struct):
-    """What was known of a job at the Unix time ``seen``.
+    """The record of a job as of the Unix time ``seen``.
 
     Attributes:
-        run, id: equal for all jobs of a command, and for all files of a job.
-        result: how it has ended; empty if it had not.
+        run: identifies the run, and is shared by all jobs of the same command.
+        id: identifies the job, and is shared by all of its files.
+        result: how the job ended; empty if it was still running.
     """
 
     run: str
@@ -49,32 +50,32 @@ class PastJob(msgspec.Struct):
     accounts: Accounts
 
     def summary(self, *, is_last: bool) -> str:
-        """Where and when it has run, and how it has ended."""
+        """Describes where and when the job ran, and how it ended."""
         lost = "it still runs, or its machine is lost" if is_last else "it has vanished, probably with its machine"
-        end = f"last heard of at {date_and_time(self.seen, seconds=True)}: {lost}"
+        end = f"last seen at {date_and_time(self.seen, seconds=True)}: {lost}"
         outcome = "preempted, " * self.is_preempted + (self.result or end)
         return f"on {self.host} from {date_and_time(self.began, seconds=True)}, {outcome}"
 
 
 def on_this_host() -> ObjectStore:
-    """The files of the jobs that were started here, and of the earlier jobs of their runs."""
+    """Returns the local history store, which holds the jobs started here and the earlier jobs of their runs."""
     return Mount(str(standalone_directory().parent / "history"))
 
 
 def beside_checkpoints(location: str) -> ObjectStore:
-    """The copies in a checkpoint directory."""
+    """Returns the store for the copy of the job history in a checkpoint directory."""
     return any_store(f"{location}/{FOLDER}", PATIENCE)
 
 
 def of_this_host() -> list[PastJob]:
-    """The jobs in `on_this_host`; none if these can't be read."""
+    """Returns the jobs in the local history store, or an empty list if it can't be read."""
     with contextlib.suppress(OSError, StateError):
         return read(on_this_host())
     return []
 
 
 def of_directory(location: str) -> list[PastJob]:
-    """The jobs in a checkpoint directory. Raises a CommandError if there are none, or if that is not known."""
+    """Returns the jobs recorded in a checkpoint directory. Raises CommandError if there are none or reading fails."""
     try:
         if jobs := read(beside_checkpoints(location)):
             return jobs
@@ -103,7 +104,7 @@ def write(store: ObjectStore, job: PastJob) -> None:
 
 
 def before(name: str, jobs: list[PastJob]) -> list[PastJob]:
-    """The earlier jobs of the run that the newest job of this name has continued."""
+    """Returns the earlier jobs of the run that was resumed by the latest job called ``name``."""
     earlier: list[PastJob] = []
     if own := next((job for job in reversed(jobs) if job.name == name), None):
         for job in jobs[: jobs.index(own)]:
@@ -113,7 +114,10 @@ def before(name: str, jobs: list[PastJob]) -> list[PastJob]:
 
 
 def add_accounts(accounts: Accounts, jobs: list[PastJob]) -> None:
-    """Adds the jobs that the accounts lack, and as a fault each end after which another job has resumed."""
+    """Adds past jobs that are missing from ``accounts``.
+
+    Each preemption or machine loss after which another job resumed the run is added as a fault.
+    """
     known = {each.run for each in accounts.times}
     for at, job in enumerate(jobs):
         if job.seen < accounts.since or not (times := job.accounts.times):

@@ -1,4 +1,4 @@
-"""``seamark keys``: creates, lists and revokes the keys of a suite (``seamark.protocol.keys``)."""
+"""``seamark keys``: creates, lists and revokes the keys of a cluster (``seamark.protocol.keys``)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from seamarkd.errors import StateError
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_DIRECTORY = "keys"
-"""In the state directory."""
+"""Name of the default key directory, inside the state directory."""
 ROLES: tuple[KeyRole, ...] = tuple(role for role in KEY_ROLES if role != "daemon")
 """The roles of keys that ``add`` creates."""
 READABLE = """\
@@ -67,7 +67,7 @@ def options(function: F) -> F:
 
 @click.group("keys", epilog=EXIT_CODES)
 def keys() -> None:
-    """Creates, lists and revokes the keys of a suite on several hosts.
+    """Creates, lists and revokes the keys of a cluster on several hosts.
 
     With keys, the daemons encrypt every TCP connection and check who may send a message: an agent only reports about
     its own node, and only operators control jobs.
@@ -102,7 +102,7 @@ def keys() -> None:
 @keys.command()
 @options
 def init(settings: Settings, directory: Path) -> int:
-    """Creates the first keys of a suite. Run it once, on the head.
+    """Creates the first keys of a cluster. Run it once, on the head.
 
     It creates the keys daemon (for lighthouse and coordinator), operator (for you), client (for managers and listeners
     in training scripts), and one for the node of this host. It never overwrites a key.
@@ -200,7 +200,7 @@ def revoke_key(settings: Settings, directory: Path, name: str) -> int:
         raise click.UsageError(f"there is no key {name} in {directory}; the keys are: {', '.join(names) or 'none'}")
     if name == "daemon":
         raise click.UsageError(
-            "every host knows the daemons by this key. To change it, stop the suite, create a new directory with "
+            "every host knows the daemons by this key. To change it, stop the cluster, create a new directory with "
             "seamark keys init, and give every host its new key"
         )
     click.echo(f"{name} is revoked: {revoke(directory, name)}")
@@ -220,7 +220,7 @@ def _make(directory: Path, role: KeyRole, name: str) -> None:
         _report(directory, False, role, name)
         return
     if not (directory / f"daemon{KEY}").exists():
-        raise KeysError(f"{directory} has no keys of a suite (daemon{KEY} is missing): run seamark keys init first")
+        raise KeysError(f"{directory} has no keys of a cluster (daemon{KEY} is missing): run seamark keys init first")
     public, secret = new_pair()
     daemon = read(directory / f"daemon{KEY}").public
     _report(directory, write(directory, Key(name, role, public, secret, daemon)), role, name)

@@ -48,11 +48,11 @@ COMMANDS = {
     "verify": "verify.command",
     "why": "show.why",
 }
-"""By sub-command, the module of ``seamarkd.cli`` that defines it."""
+"""Maps each sub-command to the module of ``seamarkd.cli`` that defines it."""
 
 
 class Commands(click.Group):
-    """Imports only the module of the sub-command in use: importing all takes longer than most commands run."""
+    """A click group that imports sub-commands lazily. Importing all of them takes longer than most commands run."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -75,7 +75,7 @@ def cli() -> None:
       seamark checkpoints list .      the saved steps; export writes the weights of one
 
     \b
-    Several jobs or hosts, with the daemons in the background (the suite):
+    Several jobs or hosts, with the daemons in the background (the cluster):
       seamark up                      start the daemons on this host
       seamark run --nproc-per-node 4 train.py
       seamark status                  daemons, nodes, jobs and ranks
@@ -83,7 +83,7 @@ def cli() -> None:
       seamark why train-3f2a          what failed, and how long each restart took
       seamark report                  what the faults of this week cost, by host or job
       seamark down                    end the jobs and the daemons
-      seamark keys --help             keys for a suite on several hosts
+      seamark keys --help             keys for a cluster on several hosts
     """
 
 
@@ -110,7 +110,10 @@ def main() -> None:
 
 
 def _import_command(names: list[str]) -> None:
-    """Imports a sub-command without the garbage collector, which would search all modules, and again at the exit."""
+    """Imports a sub-command with garbage collection disabled, then calls ``gc.freeze()``.
+
+    Otherwise the collector would scan all modules during the import, and again at exit.
+    """
     gc.disable()
     for name in COMMANDS.keys() & names:
         import_module(f"seamarkd.cli.{COMMANDS[name]}")
@@ -119,5 +122,5 @@ def _import_command(names: list[str]) -> None:
 
 
 def _printable_lines(text: str) -> str:
-    """An error may quote names from elsewhere, with control characters in them."""
+    """Escapes control characters except newlines, because an error message may quote untrusted names."""
     return "\n".join(map(printable, text.split("\n")))

@@ -1,4 +1,4 @@
-"""Options that several commands have."""
+"""Command-line options and parameter types shared by several commands."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ copies_option = click.option(
 
 
 class LocalPath(click.Path):
-    """A path that is no URL."""
+    """A click parameter type for a local path, which rejects URLs."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if problem := url_problem(value):
@@ -33,7 +33,7 @@ class LocalPath(click.Path):
 
 
 class PathOrBucket(click.ParamType[str]):
-    """A directory, or the URL of a folder in a bucket. The value is absolute."""
+    """A click parameter type for a directory or a bucket URL. Relative paths are made absolute."""
 
     name = "PATH|URL"
 

@@ -1,7 +1,7 @@
-"""Where the records of a job are, and how a command reads them if no coordinator answers.
+"""Locates a job's records, and reads them from the database when no coordinator responds.
 
-They are in the suite's database, in that of a standalone job, or in a copy that ``seamark run --books`` made. The other
-commands that read a database do it through this module.
+They are in the cluster's database, in that of a standalone job, or in a copy that ``seamark run --books`` made. The
+other commands that read a database do it through this module.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from seamarkd.views.accounts import Accounts
 
 
 class Source(NamedTuple):
-    """Where the records of a job are: at a coordinator, and in its database."""
+    """The location of a job's records: a coordinator's address and its database."""
 
     file: Path
     address: str = ""
@@ -51,11 +51,11 @@ class StoredJob(NamedTuple):
     record: JobRecord
     database: DatabaseReader
     now: float
-    """The present time by the clock of the records."""
+    """The current time, on the clock that the records' timestamps use."""
 
 
 def source_of(job: str, config: Path | None, copies: Path | None = None, *, as_operator: bool = False) -> Source:
-    """Where to look for a job: in the directory of ``--books`` if it is given, else in a standalone job or the suite.
+    """Where to look for a job: in the directory of ``--books`` if it is given, else in a standalone job or the cluster.
 
     ``as_operator``: the requests need the operator's key; a node's key is not enough.
     """
@@ -99,16 +99,16 @@ def _open(job: str, source: Source) -> AbstractContextManager[DatabaseReader]:
 
 
 def stored_accounts(file: Path, since: float) -> Accounts:
-    """The accounts in a database file, from the day of this Unix time on."""
+    """Reads job times and fault costs from a database file, starting on the day of the Unix time ``since``."""
     with open_read_only(file) as database:
         return Accounts.from_pages(lambda after: page(ReportRequest(0, since, after), database, time.time()))
 
 
 def _copy_in(directory: Path, job: str) -> Path:
-    """The copy of a job's records.
+    """Returns the path of the copy of a job's records in a ``--books`` directory.
 
     Raises:
-        click.UsageError: there is none; the message lists the jobs that have copy.
+        click.UsageError: there is no copy; the message lists the jobs that have one.
     """
     copy = copy_path(directory, job)
     if not copy.exists() or not is_seamarks(copy):
@@ -121,7 +121,7 @@ def latest_in(directory: Path) -> str:
     """The job whose records were copied last.
 
     Raises:
-        click.UsageError: there are none.
+        click.UsageError: the directory has no records.
     """
     found = _copies(directory)
     if not found:

@@ -1,8 +1,8 @@
-"""Numbers in sentences for users."""
+"""Formats counts for user-facing messages."""
 
 from __future__ import annotations
 
 
 def counted(number: int, word: str) -> str:
-    """``1 rank`` or ``2 ranks``, for a word whose plural ends with an added s."""
+    """Formats a count with its noun, such as ``1 rank`` or ``2 ranks``. The plural is formed by appending an s."""
     return f"{number} {word}{'s' * (number != 1)}"

@@ -1,4 +1,4 @@
-"""Words in a ``Failure`` that have a meaning for the daemons: that a whole node is lost, or that the whole job hangs.
+"""Detector names and cause texts by which daemons classify a ``Failure``, such as a lost node or a job-wide hang.
 
 A failure with the cause ``node`` may also be the report of an agent whose node drains, or be ``CUT_OFF`` or
 ``QUARANTINE``.
@@ -12,31 +12,31 @@ from seamark.protocol.messages import Cause, Failure
 
 MISSED_HEARTBEATS = "missed heartbeats"
 NEVER_HEARD = "never heard"
-"""The node has not introduced itself since the lighthouse was started."""
+"""Detector for a node that has not contacted the lighthouse since the lighthouse started."""
 REBOOTED = "its agent after the boot"
-"""The node was back, without the job's processes, before it was missed."""
+"""Detector for a node that came back from a reboot, without the job's processes, before its loss was noticed."""
 CUT_OFF = "probes of the agents"
-"""The coordinator moves the ranks of a node that lives, because it can't reach other nodes of the job."""
+"""Detector for a live node whose ranks the coordinator moves because it can't reach the job's other nodes."""
 QUARANTINE = "quarantine"
-"""The coordinator moves the ranks of a node that lives, because its hardware may be bad."""
+"""Detector for a live node whose ranks the coordinator moves because its hardware may be faulty."""
 COORDINATOR = "the coordinator"
 """The detector recorded when the coordinator restarted or moved workers before a failure was published.
 
 This happens, for example, when no lighthouse was running.
 """
 FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
-"""No lighthouse saw the node go, so it was lost some time before this was detected."""
+"""Detectors for node losses that no lighthouse observed, and that therefore happened some time before detection."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}
 UNKNOWN = "unknown"
 """The incarnation of a lost process that no agent has announced."""
 NO_RANK_WORKS = "no rank makes progress"
-"""The cause of a hang of the whole job begins with this. The rank that reports it is only the last one."""
+"""Prefix of the cause text of a job-wide hang. The reporting rank is merely the last one, not the culprit."""
 BAD_STEP = "seamark.snapshots.verdicts.BadStep:"
-"""The exception with which all ranks go back after a bad step."""
+"""Name of the exception that rolls all ranks back after a bad step, as it appears in a cause text."""
 PLANNED = frozenset({"joined", "left", "discarded"})
-"""Causes of a restart that is no fault."""
+"""The cause kinds of planned restarts, which do not count as faults."""
 _PEER_IS_GONE = re.compile(r"gloo/transport.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
-"""In the last error of a process without the wrapper, which ends when another rank is gone."""
+"""Matches the Gloo or NCCL error with which a process without the wrapper exits after another rank has died."""
 
 
 def follows_from_peer(cause: Cause) -> bool:
@@ -51,16 +51,16 @@ def hangs_with_its_job(failure: Failure) -> bool:
 
 
 def is_bad_step(cause: Cause) -> bool:
-    """Whether the ranks repeat a step. Which of them says so first tells nothing about its host."""
+    """Whether the cause is a rollback after a bad step. Which rank reports it first says nothing about its host."""
     return cause.kind in ("exception", "exit") and bool(bad_step_in(cause.text))
 
 
 def bad_step_in(text: str) -> str:
-    """What was wrong with the step, if the first line of a cause is about a bad one; otherwise empty."""
+    """Returns the message of the BadStep exception in the first line of ``text``, or an empty string."""
     return text.partition("\n")[0].partition(BAD_STEP)[2].strip()
 
 
 def is_planned(failure: Failure) -> bool:
-    """Whether nothing has failed. A rank that joins, or leaves a host that drains, also interrupts the others."""
+    """Whether an interruption was planned rather than a fault, such as a rank joining or leaving a draining host."""
     drains = failure.cause.kind == "node" and failure.detector not in (*LOST_NODE, CUT_OFF)
     return failure.cause.kind in PLANNED or drains

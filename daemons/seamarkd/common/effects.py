@@ -9,7 +9,7 @@ from msgspec import Struct
 from seamark.protocol.messages import Message
 
 ProbeResult = Literal["refused", "accepted", "silent"]
-"""What came of a connection to a silent peer."""
+"""The result of an attempt to connect to an unresponsive peer."""
 
 
 class Send(Struct, frozen=True):

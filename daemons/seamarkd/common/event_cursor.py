@@ -1,4 +1,4 @@
-"""The position of a daemon or a command in the lighthouse's events, by which it notices missed ones.
+"""Tracks a reader's position in the lighthouse's event stream, in order to detect missed events.
 
 The lighthouse publishes events without acknowledgement. A reader that missed some sees a gap in the numbers of a job,
 or a higher number in the lighthouse's beat, and asks for a snapshot.
@@ -24,7 +24,7 @@ class EventCursor:
         self._read: dict[str, int] = {}
 
     def turn(self, epoch: int) -> Turn:
-        """Which process of the lighthouse has this epoch. A new one numbers its events from 1 again."""
+        """Classifies a lighthouse epoch as old, same or new. A new epoch resets the cursor, as numbering restarts."""
         if epoch <= self._epoch:
             return "same" if epoch == self._epoch else "old"
         self._epoch = epoch
@@ -39,5 +39,5 @@ class EventCursor:
         self._read[job] = max(sequence, self.position(job))
 
     def behind(self, latest: Mapping[str, int]) -> list[str]:
-        """The jobs with newer events; ``latest`` has the last number of each."""
+        """Returns the jobs with unread events. ``latest`` maps each job to its latest sequence number."""
         return [job for job, sequence in latest.items() if sequence > self.position(job)]

@@ -1,4 +1,4 @@
-"""The patterns by which a line of text tells the kind of a failure: the default ones, and those of a job."""
+"""Built-in and per-job regular expressions that classify a failure from a line of text."""
 
 from __future__ import annotations
 
@@ -13,20 +13,22 @@ from msgspec import Struct
 from seamark.failures.kinds import KINDS, MESSAGES, Kind, is_kind
 
 LINE_EXAMINED = 200
-"""Characters that are searched at the start of each line."""
+"""Number of characters searched at the start of each line."""
 MAX_PATTERNS = 16
-"""Patterns that a job may define."""
+"""Maximum number of patterns that a job may define."""
 MAX_REGEX = 200
-"""Characters of a job's pattern."""
+"""Maximum length of a job's pattern, in characters."""
 MAX_WAYS = 17.0
-"""Limits the time of a search, because Python's has no time-out: the logarithm of the number of ways through a line. It
-allows two repeats without a maximum."""
+"""Maximum log2 of a pattern's number of backtracking paths through a line.
+
+This bounds the search time, because Python's ``re`` has no timeout. It allows two unbounded repeats.
+"""
 SHOWN = 200
-"""Characters of a text that a sentence quotes."""
+"""Maximum number of characters quoted in a message."""
 
 
 class Pattern(Struct, frozen=True):
-    """A line in which ``regex`` is found means ``kind``."""
+    """A rule that classifies a failure as ``kind`` if ``regex`` is found in a line."""
 
     regex: re.Pattern[str]
     kind: Kind
@@ -62,7 +64,7 @@ def job_patterns(registered: Iterable[tuple[str, str]]) -> tuple[Pattern, ...]:
     for number, (regex, kind) in enumerate(registered):
         at = f"failure_patterns[{number}]"
         if not is_kind(kind):
-            problems.append(f"{at}.kind: {kind[:SHOWN]!r} is no kind of failure; there are {', '.join(KINDS)}")
+            problems.append(f"{at}.kind: {kind[:SHOWN]!r} is not a failure kind; choose from {', '.join(KINDS)}")
         try:
             patterns.append(Pattern(_compiled(regex), kind))  # type: ignore[arg-type]
         except ValueError as error:
@@ -79,12 +81,12 @@ def _compiled(regex: str) -> re.Pattern[str]:
         compiled = re.compile(regex)
         tree = _parser.parse(regex)
     except (re.error, OverflowError, RecursionError) as error:
-        raise ValueError(f"is no regular expression: {error}") from error
+        raise ValueError(f"is not a valid regular expression: {error}") from error
     if compiled.search(""):
         raise ValueError("matches an empty line, and so every text; write text that has to occur")
     if _ways(tree) > MAX_WAYS:
         raise ValueError(
-            "has so many ways through its repeats and alternatives that a search could take for ever; "
+            "has so many repeats and alternatives that backtracking could take forever; "
             "write fewer of them, with limits such as [0-9]{1,9}, and none within a repeat"
         )
     return compiled
@@ -94,7 +96,7 @@ _parser: Any = importlib.import_module("re._parser")
 
 
 def _ways(tree: Any) -> float:
-    """The logarithm of the largest number of ways in which a backtracking search can go through a line."""
+    """Returns log2 of an upper bound on the number of backtracking paths of a parsed regex through one line."""
     total = 0.0
     for operator, argument in tree:
         name = str(operator)

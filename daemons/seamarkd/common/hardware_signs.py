@@ -1,10 +1,10 @@
-"""Which faults may come from the hardware of their host. Agents then run the health checks, and the coordinator counts.
+"""Classifies faults by whether hardware may have caused them. Agents run health checks; the coordinator counts signs.
 
-| a fault | is | follows |
+| class | faults | consequence |
 |---|---|---|
-| a sign | a crash in native code, an error of the GPU, or a result that did not repeat | checks, and it counts |
-| unplaced | a hang or an error of communication, whose cause may be on any host | checks |
-| neither | any other exception or exit code, a kill, a lack of memory, a drill | nothing |
+| a sign | a crash in native code, a GPU error, or an irreproducible result | health checks; counts against the host |
+| unplaced | a hang or a communication error, whose cause may be on any host | health checks |
+| neither | any other exception or exit code, a kill, out of memory, a drill | nothing |
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from seamark.protocol.messages import Cause, MemberFaulted, Message, SharedState
 from seamarkd.common.worker_exits import CRASHES, exit_cause
 
 UNCHECKED = "its health checks have not ended yet"
-"""What an agent gives as the reason for taking no jobs, although no check has failed."""
+"""The reason that an agent gives for refusing jobs while its health checks are still running."""
 LONGEST_SIGN = 200
 
 _OF_HARDWARE = re.compile("|".join(regex for regex, kind in MESSAGES if kind == "hardware"))
@@ -40,7 +40,7 @@ _NO_MEMORY = re.compile(r"\bbad_alloc\b|\bout of memory\b|\bCannot allocate memo
 
 
 def sign_in_exit(report: WorkerExited) -> str:
-    """What points to the hardware in the end of a process, as a part of a sentence; empty if nothing does."""
+    """Describes evidence of a hardware failure in a worker's exit. Returns a sentence fragment or an empty string."""
     if not _is_fault(report) or report.hang:
         return ""
     cause = exit_cause(report.status, report.log_tail)
@@ -65,12 +65,12 @@ def sign_in_cause(cause: Cause) -> str:
 
 
 def names_the_hardware(sign: str) -> bool:
-    """Whether this sign is an error that no script causes, unlike a crash or a wrong access to memory."""
+    """Whether ``sign`` is a hardware error that no script can cause, unlike a crash or an illegal memory access."""
     return bool(_OF_HARDWARE.search(sign))
 
 
 def is_unplaced(fault: Cause | WorkerExited) -> bool:
-    """Whether the hardware of any host of the job may be behind this fault."""
+    """Whether the fault is a hang or a communication error, which hardware on any of the job's hosts could cause."""
     if isinstance(fault, Cause):
         return fault.communication or fault.kind in ("hang", "stuck")
     by_itself = fault.status > 0 or fault.status == -signal.SIGABRT

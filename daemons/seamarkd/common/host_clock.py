@@ -1,4 +1,4 @@
-"""The boot of this host, and times on the monotonic clocks of several hosts and boots.
+"""Identifies this host's current boot, and converts times between the monotonic clocks of different hosts and boots.
 
 Each clock begins when its host boots. Process ids from another boot are not valid.
 """
@@ -22,7 +22,10 @@ class HostClock(Struct, frozen=True):
     """Unix time minus the time of this clock."""
 
     def ahead_of(self, other: HostClock) -> float:
-        """The seconds to add to a time of the other clock. Within a boot, the time of day does not matter."""
+        """Returns the seconds to add to a time on ``other`` to convert it to this clock.
+
+        The result is 0 within the same boot, even if the wall clock was adjusted.
+        """
         return 0.0 if self.boot == other.boot else other.unix_offset - self.unix_offset
 
 
@@ -32,7 +35,7 @@ def this_clock() -> HostClock:
 
 
 def boot_id(proc: Path = Path("/proc")) -> str:
-    """A text that changes with each start of the kernel or the container; ``proc`` is the process file system."""
+    """Returns an identifier that changes whenever the kernel or container starts. ``proc`` is the procfs mount."""
     kernel = (proc / "sys/kernel/random/boot_id").read_text().strip()
     first = stat_fields(proc / "1/stat")
     # Field 22 of proc_pid_stat(5): the start time of process 1, in clock ticks.

@@ -1,4 +1,4 @@
-"""Terms about jobs that the coordinator shares with the commands, the web page and the lighthouse."""
+"""Job-related constants and helpers shared by the coordinator, the commands, the web page and the lighthouse."""
 
 from __future__ import annotations
 
@@ -8,24 +8,27 @@ ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
 """The states that a job never leaves."""
 FAILED_STATES: frozenset[str] = frozenset({"FAILED", "ABORTED"})
 RUNS = "runs"
-"""The sentence about a job that simply runs."""
+"""The status message of a job that is running normally."""
 NO_PROGRESS = "makes no progress"
-"""Start of the sentence about a job whose ranks have only waited or restarted for a while."""
+"""Prefix of the status message of a job whose ranks have only waited or restarted for a while."""
 HOSTS_MISSING = "too few hosts have joined"
-"""The result of a job that has given up waiting starts with these words. Its commands then exit with 2, not 1."""
+"""Prefix of the result of a job that timed out waiting for hosts. Its commands then exit with 2, not 1."""
 LATE = 60.0
-"""Seconds after the end of a short job in which the command of another host may still come for its result."""
+"""Seconds after a short job ends during which another host's command may still fetch its result."""
 SESSION_STRIDE = 100
 """Iterations reserved for the processes of one generation."""
 
 
 def restarts_of(status: JobStatus) -> int:
-    """The restarts that a user expects to see: for a tracked job without the wrapper, those of all processes."""
+    """Returns the restart count to display. For a tracked job without the wrapper, full process restarts count."""
     return max(status.restarts, status.generation) if status.tracked else status.restarts
 
 
 def workers_called(status: JobStatus) -> str:
-    """What ``alive`` and ``world_size`` count. A command runs once on each node, and starts any number of ranks."""
+    """Returns the unit of ``alive`` and ``world_size``: "ranks", or "nodes" for a job that runs a command.
+
+    A command runs once per node, and may start any number of ranks.
+    """
     return "nodes" if status.is_command else "ranks"
 
 

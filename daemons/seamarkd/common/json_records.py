@@ -22,7 +22,7 @@ def to_json(record: Any) -> bytes:
 
 
 def from_json(data: bytes, kind: type[T]) -> T:
-    """The record in a JSON text.
+    """Decodes JSON into a record of type ``kind``.
 
     Raises:
         msgspec.DecodeError: the text has no record of this kind.

@@ -1,11 +1,11 @@
-"""Divides an incident into the phases of its restart.
+"""Splits an incident into the phases of its restart.
 
-A phase ends when the *last* rank has passed it, by that rank's own clock. The time of a phase that no process saw ("not
-observed") counts for the next phase, so that all phases add up to the total.
+A phase ends when the *last* rank completes it, as timed by that rank. The time of a phase that no process recorded
+("not observed") is attributed to the next phase, so that the phases sum to the total.
 
-All times are first put on the clock of the lighthouse's host. Each process tells the seconds of its own host's clock,
-which starts with the host. The answer of a quorum reaches each rank a moment after the lighthouse has sent it, and so
-shows how far the clock of the rank's host is ahead.
+All timestamps are first converted to the clock of the lighthouse's host. Each process reports its own host's monotonic
+time, which starts at boot. A quorum response reaches each rank just after the lighthouse sends it, which gives the
+clock offset of the rank's host.
 """
 
 from __future__ import annotations
@@ -29,24 +29,27 @@ SOURCES = {
     "disk": "the disk",
     "new": "the script, because none was saved",
 }
-"""Where a rank's state can come from, the nearest first."""
+"""Descriptions of the sources from which a rank can restore its state, nearest first."""
 SAME_CLOCK = 1.0
-"""Seconds that an answer may take. If a rank had it later, or before it was sent, the rank's clock is another one."""
+"""Maximum latency of a quorum response, in seconds. A larger or negative latency implies a different clock."""
 LONGEST = 3_600.0
-"""Seconds between a fault and its publication. A time that is further away is of a clock that is not known."""
+"""Maximum seconds between a fault and its publication. A timestamp further away comes from an unknown clock."""
 EARLIER = 1e-3
-"""Seconds by which the clocks of the processors of one host may differ."""
+"""Seconds by which the clocks of one host's CPUs may differ."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One phase. ``begin`` and ``end`` are seconds since the incident began; ``end`` is None if it was not observed."""
+    """One phase of a restart.
+
+    ``begin`` and ``end`` are seconds since the start of the incident. ``end`` is None if the phase was not observed.
+    """
 
     name: str
     begin: float
     end: float | None
     rank: int | None
-    """The rank that was last."""
+    """The last rank to complete this phase."""
 
     @property
     def duration(self) -> float | None:
@@ -96,7 +99,7 @@ def segments(incident: Incident) -> list[Segment]:
 
 
 def beginning(incident: Incident) -> float:
-    """When the cause occurred or, if that is unknown, when the ranks stood still or the first failure was detected."""
+    """Returns an incident's start time: when its cause occurred, else when the ranks stalled or it was detected."""
     occurred, detected = incident.failures[0].occurred_at, min(failure.detected_at for failure in incident.failures)
     return occurred if occurred >= 0 else detected - incident.standstill
 
@@ -107,7 +110,7 @@ def total(rows: list[Segment]) -> float:
 
 
 def cost(incident: Incident) -> str:
-    """What the incident cost: the time of all ranks until each had done its next step."""
+    """Describes an incident's cost in rank-seconds, summing the time until each rank completed its next step."""
     start = beginning(incident)
     ends = [max(getattr(stamps, name) for name in MOMENTS) for stamps in incident.stamps.values()]
     text = f"{sum(max(0.0, end - start) for end in ends):.2f} rank-seconds"
@@ -115,7 +118,7 @@ def cost(incident: Incident) -> str:
 
 
 def repeated_steps(incident: Incident) -> int:
-    """The finished steps that the ranks computed again; -1 if that is not known."""
+    """Returns the number of completed steps that the ranks recomputed, or -1 if unknown."""
     if (told := _repeated_by_ranks(incident)) >= 0:
         return told
     # No host has its memory any more, but the coordinator has heard of nearly all steps.
@@ -128,7 +131,7 @@ def _repeated_by_ranks(incident: Incident) -> int:
 
 
 def restored_step(incident: Incident) -> int:
-    """The finished steps in the state from which the ranks went on; -1 if that is not known."""
+    """Returns the number of completed steps in the state from which the ranks resumed, or -1 if unknown."""
     return max((stamps.step for stamps in incident.stamps.values()), default=-1)
 
 
@@ -143,7 +146,7 @@ def repeated(incident: Incident) -> str:
 def pause(incident: Incident) -> float:
     """Seconds from the last step before the incident to the first one after it; 0 if there is none yet.
 
-    Only ranks with a training know their last step. For others it begins with the failure.
+    Only ranks whose run Seamark tracks know their last step. For other ranks, the pause starts at the failure.
     """
     if measured := _pause_by_ranks(incident) or incident.longest_pause:
         return measured
@@ -156,12 +159,15 @@ def pause(incident: Incident) -> float:
 
 
 def _pause_by_ranks(incident: Incident) -> float:
-    """The shortest one, because a host that the job has come back to remembers an older step."""
+    """Returns the shortest pause that a rank measured, or 0 if there is none.
+
+    The minimum is used because a host that the job has returned to remembers an older step.
+    """
     return min(filter(None, (stamps.pause for stamps in incident.stamps.values())), default=0.0)
 
 
 def outcome(incident: Incident) -> list[tuple[str, str]]:
-    """What is known of how the ranks went on, each fact with its name. All front ends show these."""
+    """Returns (label, text) pairs on the restored state and the length of the pause. All front ends show these."""
     step, origin, seconds = restored_step(incident), state_origin(incident), pause(incident)
     at = f"step {step}" if step > 0 else ""
     state = (": " if len(state_sources(incident)) > 1 else " ").join(filter(None, (at, origin)))
@@ -176,12 +182,12 @@ def outcome(incident: Incident) -> list[tuple[str, str]]:
 
 
 def in_words(seconds: float) -> str:
-    """``84 ms`` or ``12.3 s``."""
+    """Formats a duration, for example ``84 ms`` or ``12.3 s``."""
     return f"{seconds * 1e3:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
 def state_sources(incident: Incident) -> dict[str, list[int]]:
-    """Where the state has come from, the nearest source first, with the ranks that got it there."""
+    """Maps each source of restored state to the ranks that used it, nearest source first."""
     ranks = {member.member: rank for rank, member in enumerate(incident.members)}
     found: dict[str, list[int]] = {source: [] for source in SOURCES}
     for member, stamps in incident.stamps.items():
@@ -202,13 +208,19 @@ def state_origin(incident: Incident) -> str:
 
 
 def restart_seconds(incident: Incident) -> float | None:
-    """If new processes followed without a quorum: from the failure to the first step of the last one; None for none."""
+    """Returns the duration of a process restart without a quorum, or None if no rank has completed a step.
+
+    It is measured from the publication of the failure until the last rank completes its first step.
+    """
     last = max((stamps.first_step for stamps in incident.stamps.values()), default=-1.0)
     return max(0.0, last - min(failure.published_at for failure in incident.failures)) if last >= 0 else None
 
 
 def on_one_clock(incident: Incident) -> Incident:
-    """The incident with comparable times. Without an answered quorum, only the times of the lighthouse are certain."""
+    """Returns the incident with its timestamps converted to the lighthouse's clock.
+
+    Without a quorum response, the clock offsets are unknown, and only the lighthouse's own timestamps are reliable.
+    """
     by_node = _ahead(incident)
     ahead = {member.member: by_node.get(member.node, 0.0) for member in incident.members}
     return replace(
@@ -220,7 +232,7 @@ def on_one_clock(incident: Incident) -> Incident:
 
 
 def _ahead(incident: Incident) -> dict[str, float]:
-    """By node: seconds by which its clock is ahead of the lighthouse's."""
+    """Maps each node with a different clock to the seconds by which it is ahead of the lighthouse's clock."""
     found: dict[str, float] = {}
     for member in incident.members:
         stamps = incident.stamps.get(member.member)
@@ -231,7 +243,11 @@ def _ahead(incident: Incident) -> dict[str, float]:
 
 
 def _moved(failure: Failure, ahead: float) -> Failure:
-    """A failure may have been seen on its node or by the lighthouse: the time nearer to its publication is right."""
+    """Converts a failure's timestamps to the lighthouse's clock.
+
+    Either the node or the lighthouse may have recorded them, so the interpretation closer to the publication time is
+    used.
+    """
     occurred, detected = (
         min(at, at - ahead, key=lambda moment: abs(moment - failure.published_at))
         for at in (failure.occurred_at, failure.detected_at)

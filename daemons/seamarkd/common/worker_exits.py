@@ -11,30 +11,30 @@ from seamark._base.shortening import shortened, without_full_stop
 from seamark.protocol.messages import Cause
 
 ABORT_EXIT_CODE = 130
-"""The worker raised RestartAbort: the job ends without a restart."""
+"""Exit code of a worker that raised RestartAbort. The job ends without a restart."""
 TERMINATED = frozenset({128 + signal.SIGTERM, -signal.SIGTERM})
-"""The statuses of a worker that was asked to end."""
+"""Exit statuses of a worker that was stopped by SIGTERM."""
 PREEMPTION_GRACE = DEFAULT_SAVE_TIMEOUT
-"""Seconds that workers have for an emergency checkpoint when their host is taken away, unless the job sets them."""
+"""Default number of seconds that workers have for an emergency checkpoint when their host is preempted."""
 LONGEST_GRACE = 300.0
-"""The most seconds that they get when a cloud announces this earlier. Until then they go on with their work."""
+"""Maximum grace period, in seconds. If a cloud gives more notice, workers keep training until this much is left."""
 TIME_TO_FINISH_FILES = 30.0
-"""The most seconds that a restart waits for a healthy rank which writes a checkpoint."""
+"""Maximum number of seconds that a restart waits for a healthy rank to finish writing a checkpoint."""
 STOP_MARGIN = 15.0
 """Seconds that a stop may need for processes that can't be killed."""
 
 UNKNOWN_STATUS = -1_000
-"""The worker ended without a keeper or agent that could read its status. No signal has this number."""
+"""Pseudo-status of a worker whose exit status no fork server or agent could read. No signal has this number."""
 NOT_STARTED = -1_001
-"""The worker could not be started."""
+"""Pseudo-status of a worker that could not be started."""
 LOG_DISK_FULL = "no room is left on the disk with its log"
-"""The beginning of a line that the agent adds to a failed worker's log."""
+"""Prefix of the line that the agent adds to a failed worker's log tail if the log's disk is full."""
 
 RECORDED_ERROR = "recorded error:"
 """The beginning of a line that the agent adds if the script has written its exception to an error file."""
 
 LAUNCHED_RANK = "the first of its ranks to fail: rank"
-"""The beginning of a line that the agent adds if the status is that of a rank below a launcher."""
+"""Prefix of the log line that the agent adds if the exit status comes from a rank started by a launcher."""
 UNFINISHED = "ended with code 0, although the training that it had started has not come to its end"
 """The line that the agent adds if a command hides a failure, as a pipe does."""
 
@@ -45,19 +45,23 @@ UNCAUGHT_EXCEPTION = 1
 """The exit code of a Python process that an exception has ended."""
 LONGEST_EXCEPTION = 200
 TORCH_PREFIX = re.compile(r"\[rank\d+\]: ?")
-"""torch writes it before each line of a traceback if there is a process group."""
+"""Matches the prefix that torch puts on each traceback line once a process group exists."""
 EXCEPTION = re.compile(r"[^\W\d][\w.<>]*(: .*)?")
 
 
 def preemption_grace(env: Mapping[str, str], announced: float) -> float:
-    """The seconds for the workers of a job with these variables: its time to save, or more if a notice leaves more."""
+    """Returns the seconds that workers get before a preemption, given the job's environment and the notice period.
+
+    The default period is replaced by the job's save timeout. A longer period is extended to at least that timeout, and
+    a shorter period is returned unchanged.
+    """
     if announced == PREEMPTION_GRACE:
         return save_timeout(env)
     return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else announced
 
 
 def longest_stop(env: Mapping[str, str], periods: int = SAVE_PERIODS) -> float:
-    """The most seconds from SIGTERM to the end of a job: first its workers have the time to save, then its writer."""
+    """Returns the maximum seconds from SIGTERM to a job's end. The workers get time to save, and then the writer."""
     return (1 + periods) * save_timeout(env) + STOP_MARGIN
 
 
@@ -75,12 +79,12 @@ def failure(status: int, log_tail: list[str], *, oom_kill: bool = False) -> str:
 
 
 def launcher_status(status: int, failure: tuple[int, int, int] | None, *, is_interrupted: bool) -> tuple[int, str]:
-    """The status that counts for a worker which may have started ranks, and a line for the end of its log.
+    """Returns the effective exit status of a worker that may have launched ranks, and a line for its log tail.
 
     Args:
-        status: its own, which after the failure of a rank only says that the agent has killed it.
-        failure: the first of its ranks to fail, with its pid and its status.
-        is_interrupted: whether its training, or that of the worker before it, is not finished.
+        status: the worker's own status. After a rank failure, it only shows that the agent killed the worker.
+        failure: the rank, pid and exit status of the first launched rank that failed.
+        is_interrupted: whether the run of this worker or of its predecessor is unfinished.
     """
     if failure:
         rank, pid, own = failure
@@ -97,7 +101,7 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
         oom_kill: the kernel has killed it for lack of memory.
     """
     if status == UNKNOWN_STATUS:
-        return Cause(kind="exit", status=status, text="exit status unknown: its keeper was killed before it")
+        return Cause(kind="exit", status=status, text="exit status unknown: its fork server was killed first")
     if status == NOT_STARTED:
         return Cause(kind="exit", status=status, text="could not be started")
     if UNFINISHED in log_tail[-3:]:
@@ -115,7 +119,7 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
 
 
 def signal_name(number: int) -> str:
-    """``SIGKILL``, or ``signal 35`` for one without a name."""
+    """Returns a signal's name, such as ``SIGKILL``, or a string such as ``signal 35`` if it has no name."""
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -8,7 +8,7 @@ from seamarkd.config.settings import Settings, SettingsError
 
 
 def connectable(address: str) -> str:
-    """The address to connect to for a daemon that listens at this one: a wildcard becomes loopback."""
+    """Converts a daemon's bind address to an address to connect to, by replacing a wildcard host with loopback."""
     for wildcard in ("tcp://*:", "tcp://0.0.0.0:"):
         if address.startswith(wildcard):
             return f"tcp://127.0.0.1:{address.removeprefix(wildcard)}"
@@ -52,7 +52,7 @@ def check_database(settings: Settings) -> None:
 
 
 def addresses_of(settings: Settings) -> dict[str, list[str]]:
-    """The addresses at which the daemons of each role serve others. With several heads, each has those of all heads."""
+    """Maps each role to the addresses it listens on. With several heads, each address lists all heads."""
     return {
         "lighthouse": [settings.lighthouse.address, settings.lighthouse.events],
         "coordinator": [settings.coordinator.address],
@@ -62,7 +62,7 @@ def addresses_of(settings: Settings) -> dict[str, list[str]]:
 
 
 def heads_of(settings: Settings) -> dict[str, list[str]]:
-    """By role, the address for requests on each head."""
+    """Maps the lighthouse and coordinator roles to their request addresses, one per head."""
     return {
         "lighthouse": each_address(settings.lighthouse.address),
         "coordinator": each_address(settings.coordinator.address),

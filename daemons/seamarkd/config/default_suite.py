@@ -1,7 +1,7 @@
-"""Finds the addresses of a user's own suite on this host if none are configured.
+"""Finds the addresses of a user's own cluster on this host if none are configured.
 
-By default the daemons listen on unix sockets in a private directory. A running suite may have other addresses: those
-that its ``seamark up`` had, or TCP ports if release 0.1.0 started it. A suite of another user is never used.
+By default the daemons listen on unix sockets in a private directory. A running cluster may have other addresses: those
+that its ``seamark up`` had, or TCP ports if release 0.1.0 started it. A cluster of another user is never used.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ TCP_OF_0_1_0 = {
 }
 """The default addresses of release 0.1.0."""
 SOCKETS_VARIABLE = "SEAMARK_SOCKETS"
-"""`seamark up` sets it to ``private`` for supervisord and the daemons; release 0.1.0 did not."""
+"""Environment variable that ``seamark up`` sets to ``private`` for the daemons. Release 0.1.0 did not set it."""
 
 
 def default_addresses(run: Path, environ: Mapping[str, str]) -> dict[str, str]:
-    """The addresses of a suite without configured ones, by setting, for one of its daemons or a command."""
+    """Returns the addresses that a daemon or command uses if none are configured, keyed by setting name."""
     if started_by_up(environ) and SOCKETS_VARIABLE not in environ:
         return dict(TCP_OF_0_1_0)
     return own_addresses(run)
 
 
 def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:
-    """Whether ``seamark up`` was never called for the suite with this address, run directory and state directory.
+    """Whether ``seamark up`` was never called for the cluster with this address, run directory and state directory.
 
-    ``lighthouse.epoch`` proves no suite: ``seamark-lighthouse`` also runs alone, for replica groups. Nor does an empty
+    ``lighthouse.epoch`` is no evidence: ``seamark-lighthouse`` also runs alone, for replica groups. Nor is an empty
     directory for logs, because commands such as ``seamark doctor`` create it.
     """
     if coordinator != own_addresses(run)["coordinator.address"]:
@@ -50,9 +50,9 @@ def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:
 
 
 def lasting_name(coordinator: str, run: Path) -> str:
-    """The name of a suite in an agent's records: the address of its first head.
+    """The name of a cluster in an agent's records: the address of its first head.
 
-    It does not change when a default suite moves from TCP to sockets, or when a suite gets another head.
+    It does not change when a default cluster moves from TCP to sockets, or when a cluster gets another head.
     """
     coordinator = each_address(coordinator)[0]
     default = own_addresses(run)["coordinator.address"]
@@ -65,7 +65,7 @@ def started_by_up(environ: Mapping[str, str]) -> bool:
 
 
 def environment_of_running(run: Path, state: Path | None) -> dict[str, str] | None:
-    """The environment of the daemons of this user's running suite; None if it is on private sockets or does not run."""
+    """Returns the environment of this user's running daemons, or None if they use private sockets or are stopped."""
     if all(listens(directory_of_sockets(run) / name) for name in SOCKETS.values()):
         return None
     found = next(supervisord_of(run, state), None)
@@ -73,7 +73,7 @@ def environment_of_running(run: Path, state: Path | None) -> dict[str, str] | No
 
 
 def supervisord_of(run: Path, state: Path | None) -> Iterator[tuple[int, dict[str, str]]]:
-    """The process id and environment of each supervisord that ``seamark up`` started for a suite."""
+    """The process id and environment of each supervisord that ``seamark up`` started for a cluster."""
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
@@ -89,7 +89,7 @@ def supervisord_of(run: Path, state: Path | None) -> Iterator[tuple[int, dict[st
 
 
 def is_of_suite(environ: Mapping[str, str], run: Path, state: Path | None) -> bool:
-    """Whether a supervisord with this environment belongs to the suite with these directories.
+    """Whether a supervisord with this environment belongs to the cluster with these directories.
 
     Release 0.1.0 had its sockets in the directory of the user's session, if there was one.
     """
@@ -115,6 +115,6 @@ def _words(file: Path) -> list[bytes]:
 
 
 def has_no_suite(coordinator: str, run: Path) -> bool:
-    """Whether the settings name no suite, and the user's default suite is not running either."""
+    """Whether the settings name no cluster, and the user's default cluster is not running either."""
     is_default = coordinator == own_addresses(run)["coordinator.address"]
     return is_default and not any(listens(directory_of_sockets(run) / name) for name in SOCKETS.values())

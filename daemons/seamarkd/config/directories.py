@@ -13,7 +13,10 @@ from seamark.protocol.default_addresses import check_owner, chosen_run_directory
 from seamarkd.errors import StateError
 
 MAX_JOB_NAME = 180
-"""Bytes. The job's directory has its name (NAME_MAX is 255), and messages allow 200 characters for it and a rank."""
+"""Maximum length of a job name, in bytes.
+
+The name is used for a directory (NAME_MAX is 255), and protocol messages allow 200 characters for name and rank.
+"""
 
 
 def run_directory() -> Path:
@@ -41,12 +44,12 @@ STATE_ADVICE = "set XDG_STATE_HOME, or paths.state, to a directory of your own t
 
 
 def for_sockets(path: Path) -> Path:
-    """As ``private``, for the run directory; raises as ``durable``."""
+    """Creates the private run directory if needed, and returns it. Raises the same errors as ``durable``."""
     return _created(path, "sockets", RUN_ADVICE)
 
 
 def durable(path: Path) -> Path:
-    """As ``private``, for jobs, shards and logs.
+    """Creates a private directory for jobs, shards and logs if needed, and returns it.
 
     Raises:
         StateError: the directory is missing, and can't be created.
@@ -56,7 +59,7 @@ def durable(path: Path) -> Path:
 
 
 def for_logs(path: Path) -> Path:
-    """As ``private``, for ``paths.log``; raises as ``durable``."""
+    """Creates the private ``paths.log`` directory if needed, and returns it. Raises the same errors as ``durable``."""
     return _created(path, "logs", "set paths.log to a directory of your own")
 
 

@@ -1,7 +1,7 @@
-"""The settings file of one host: where it is, and its text. ``seamark up --save`` writes it.
+"""Locates and formats the per-host settings file that ``seamark up --save`` writes.
 
 It is named after the host, because several hosts may share a home directory. It belongs to one user, so it changes no
-other user's suite.
+other user's cluster.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from itertools import groupby
 from pathlib import Path
 
 DIRECTORY = ".config/seamark/hosts"
-"""In the home directory."""
+"""The directory of the per-host settings files, relative to the home directory."""
 
 
 def host_file(environ: Mapping[str, str]) -> Path | None:
@@ -24,7 +24,7 @@ def host_file(environ: Mapping[str, str]) -> Path | None:
 
 
 def is_own(path: Path) -> bool:
-    """Whether the file exists and belongs to this user: ``sudo`` may keep the home directory of another one."""
+    """Whether the file exists and belongs to this user. Under ``sudo``, HOME may be another user's directory."""
     try:
         return path.stat().st_uid == os.geteuid()
     except OSError:

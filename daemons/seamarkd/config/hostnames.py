@@ -1,4 +1,4 @@
-"""Host names, IPv4 and IPv6 addresses as users write them. No name is looked up.
+"""Parses and validates host names and IPv4 and IPv6 addresses, without DNS lookups.
 
 Only the standard library is imported, as in ``seamarkd.cluster.hostfile``.
 """
@@ -17,7 +17,7 @@ NUMBERS = re.compile(r"[0-9]+(\.[0-9]+){3}")
 
 
 def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """The IP address; None if this is a name."""
+    """Parses ``host`` as an IP address. Returns None if it is not one."""
     try:
         return ipaddress.ip_address(without_brackets(host))
     except ValueError:
@@ -25,12 +25,12 @@ def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def without_brackets(host: str) -> str:
-    """``::1`` for ``[::1]``, as ssh and the socket module need it; other text does not change."""
+    """Strips the brackets from an IPv6 address, as ssh and the socket module require. Other hosts are unchanged."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") and ":" in host else host
 
 
 def with_brackets(host: str) -> str:
-    """``[::1]`` for ``::1``, as it is written before a port; other text does not change."""
+    """Puts an IPv6 address in brackets, so that a port can follow. Other hosts are unchanged."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
@@ -41,7 +41,7 @@ def is_loopback(host: str) -> bool:
 
 
 def problem_of(host: str) -> str:
-    """Why this is neither a name nor an address; empty if it is one."""
+    """Returns why ``host`` is not a valid host name or IP address, or an empty string if it is valid."""
     if parse_ip(host) is not None:
         return ""
     if NUMBERS.fullmatch(host):
@@ -54,6 +54,6 @@ def problem_of(host: str) -> str:
 
 
 def normalized(host: str) -> str:
-    """The normal spelling of a host: small letters, no dot at the end, no unnecessary zeros in IPv6."""
+    """Returns the canonical form of a host: lowercase, without a trailing dot, and with IPv6 zeros compressed."""
     address = parse_ip(host)
     return host.lower().rstrip(".") if address is None else str(address)

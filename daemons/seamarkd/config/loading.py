@@ -1,7 +1,7 @@
 """Reads the settings. A flag overrides the environment, the environment the file, and the file the default.
 
 Without a named file there may be two: this host's (``host_file.py``) overrides the system's.
-Without configured addresses, the settings have those of the user's own suite (``default_suite.py``).
+Without configured addresses, the settings have those of the user's own cluster (``default_suite.py``).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ BOOLEANS = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0
 HOST_WATCH = ("agent.health_checks", "agent.health_interval", "agent.health_timeout", "agent.preemption_notice")
 
 Found = dict[str, tuple[str, object]]
-"""By key: the name of the source, and the value."""
+"""Maps each setting's key to the name of its source and its value."""
 
 
 def named_file(config: Path | None, environ: Mapping[str, str]) -> Path | None:
@@ -57,7 +57,7 @@ def named_file(config: Path | None, environ: Mapping[str, str]) -> Path | None:
 
 
 def config_files(config: Path | None, environ: Mapping[str, str]) -> list[Path]:
-    """The files to read; a value in an earlier one counts. A named file is the only one."""
+    """Returns the configuration files, highest priority first. An explicitly named file replaces all others."""
     if named := named_file(config, environ):
         return [named]
     host = host_file(environ)
@@ -103,7 +103,7 @@ def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, ob
 
 
 def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: Callable[[str], None]) -> AgentSettings:
-    """The health checks and the preemption notice, for a standalone job. Other mistakes in the files go to ``warn``.
+    """Loads a standalone job's health check and preemption notice settings. Other file errors go to ``warn``.
 
     Raises:
         SettingsError: one of these settings is not valid.
@@ -125,19 +125,19 @@ def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: C
 
 
 def chosen_values(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> dict[str, object]:
-    """By key, the values that this caller of ``load`` has chosen: by flags, variables and a named file."""
+    """Returns the settings given explicitly through flags, environment variables or a named file, by key."""
     named = named_file(config, environ)
     found = (_from_file(named, []) if named else {}) | _from_caller(environ, flags, [])
     return {key: found[key][1] for key in KEYS if key in found}
 
 
 def file_values(path: Path) -> dict[str, object]:
-    """By key, the values in a file. What is wrong in it is left out."""
+    """Returns the settings in a file, by key. Unknown keys and read errors are ignored."""
     return {key: value for key, (_, value) in _from_file(path, []).items()}
 
 
 def _own_suite(environ: Mapping[str, str], values: Mapping[str, object]) -> dict[str, str]:
-    """The addresses and keys of this user's suite on this host: of the running suite, else those that it would get.
+    """Returns the addresses and key directory of this user's local cluster, or the defaults if it is not running.
 
     Raises:
         PermissionError: another user owns the run directory.
@@ -176,7 +176,7 @@ def _is_own(address: str) -> bool:
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:
-    """Variables that look like a setting but are none, with a suggestion; ``load`` ignores them."""
+    """Returns a warning for each environment variable that looks like a misspelled setting. ``load`` ignores these."""
     valid = [_variable(key) for key in KEYS]
     sections = tuple(f"SEAMARK_{section.upper()}_" for section in SECTIONS)
     unknown = (name for name in environ if name.upper().startswith(sections) and name not in valid)
@@ -233,19 +233,19 @@ def _from_file(path: Path, problems: list[str]) -> Found:
                     hint = suggest(_normalized_name(name), known)
                     problems.append(f"{path}: {written}.{name}: no such key; {hint}")
                 elif key in found:
-                    problems.append(f"{path}: {key}: is given twice, in capital and in small letters")
+                    problems.append(f"{path}: {key}: is given twice, with different capitalization")
                 else:
                     found[key] = (str(path), _convert(key, value))
     return found
 
 
 def _normalized_name(name: str) -> str:
-    """``beat_interval`` for ``Beat-Interval``: both are accepted."""
+    """Normalizes a section or key name, for example ``Beat-Interval`` to ``beat_interval``."""
     return name.strip().lower().replace("-", "_")
 
 
 def _convert(key: str, value: object) -> object:
-    """Converts a text to the key's type, if possible; validation reports the others."""
+    """Converts a value to the type of setting ``key``. Values that can't be converted are left for validation."""
     kind = KEYS[key].type
     if kind is float and type(value) is int:
         return float(value)
@@ -275,6 +275,6 @@ def _convert(key: str, value: object) -> object:
 
 
 def _health_checks(names: Iterable[object]) -> list[object]:
-    """The names without blanks, and Seamark's own in small letters."""
+    """Strips whitespace from the names, and lowercases the names of built-in health checks."""
     stripped = [name.strip() if isinstance(name, str) else name for name in names]
     return [name.lower() if isinstance(name, str) and name.lower() in HEALTH_CHECKS else name for name in stripped]

@@ -1,4 +1,4 @@
-"""Where the hosts of a job meet when each runs the same ``seamark run`` and no cluster is running.
+"""Determines the rendezvous of a multi-host job in which each host runs ``seamark run`` without a cluster.
 
 The rules are pure: they read torchrun's options and Slurm's variables, and open no socket.
 """
@@ -17,8 +17,11 @@ from seamarkd.config.settings import SettingsError
 
 PORT = "SEAMARK_PORT"
 LOWEST_PORT, PORT_TRIPLES = 16_000, 1_327
-"""The head's three ports lie below those of the ranks. It can't use torchrun's port, which a launcher inside the job
-may need, nor the next ones, which users give to their other jobs."""
+"""The range from which the head's three ports are chosen, which lies below the ranks' ports.
+
+The head can't use torchrun's port, which a launcher inside the job may need, or the ports right after it, which users
+give to their other jobs.
+"""
 STATIC_PORT, C10D_PORT = 29_500, 29_400
 JOIN_TIMEOUT, LAST_CALL_TIMEOUT, SLURM_REJOIN_TIMEOUT = 900.0, 30.0, 60.0
 ENDPOINT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?")
@@ -37,7 +40,7 @@ class RendezvousOptions(Struct, frozen=True):
 
 
 class Rendezvous(Struct, frozen=True):
-    """How this host finds the others.
+    """The parameters with which this host finds the job's other hosts.
 
     Attributes:
         master: the name or address of the host that runs the lighthouse and the coordinator.

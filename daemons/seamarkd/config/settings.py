@@ -21,13 +21,13 @@ LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("text", "json")
 ROLES = ("lighthouse", "coordinator", "agent", "web")
 USUAL_ROLES = ("lighthouse", "coordinator", "agent")
-"""What ``seamark up`` starts if no roles are chosen."""
+"""The roles that ``seamark up`` starts by default."""
 HEALTH_CHECKS = ("disk", "shm", "gpu")
-"""The checks that Seamark has (``seamarkd.agent.health``)."""
+"""The names of the built-in health checks (``seamarkd.agent.health``)."""
 
 
 class SettingsError(Exception):
-    """All problems of the configuration, one line each: the source, the key and the mistake."""
+    """Raised for an invalid configuration. Lists every problem on its own line, with the source, key and error."""
 
     def __init__(self, problems: list[str]) -> None:
         self.problems = [without_passwords(problem) for problem in problems]
@@ -35,7 +35,7 @@ class SettingsError(Exception):
 
 
 class SuiteSettings(msgspec.Struct, frozen=True):
-    """What ``seamark up`` starts on this host. No roles means ``USUAL_ROLES``."""
+    """The ``[suite]`` section: the daemons that ``seamark up`` starts here. Empty ``roles`` means ``USUAL_ROLES``."""
 
     roles: list[str] = []
     agents: int = 1
@@ -43,9 +43,10 @@ class SuiteSettings(msgspec.Struct, frozen=True):
 
 
 class LighthouseSettings(msgspec.Struct, frozen=True):
-    """An address that is empty in the file becomes that of the user's own suite (``default_suite.py``).
+    """The ``[lighthouse]`` section.
 
-    A suite with several heads has several addresses, with commas between them.
+    Empty addresses default to the user's own cluster (``default_suite.py``). With several heads, each address is a
+    comma-separated list.
     """
 
     address: str = ""
@@ -56,7 +57,10 @@ class LighthouseSettings(msgspec.Struct, frozen=True):
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True):
-    """The address may be empty in the file, as for the lighthouse. ``copies`` is a directory; empty for none.
+    """The ``[coordinator]`` section.
+
+    An empty ``address`` defaults to the user's own cluster. ``copies`` is the directory for copies of the database, or
+    empty for no copies.
 
     ``database`` is the URL of a PostgreSQL database; empty for an SQLite file in the state directory.
     """
@@ -68,7 +72,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
 
 
 class AgentSettings(msgspec.Struct, frozen=True):
-    """An empty node means the host's name; 0 slots are chosen automatically."""
+    """The ``[agent]`` section. An empty ``node`` means the host name, and ``slots = 0`` means automatic."""
 
     node: str = ""
     slots: int = 0
@@ -81,14 +85,14 @@ class AgentSettings(msgspec.Struct, frozen=True):
 
 
 class WebSettings(msgspec.Struct, frozen=True):
-    """The web page, if this host has the role ``web``."""
+    """The ``[web]`` section, which configures the web page on a host with the role ``web``."""
 
     address: str = "127.0.0.1:29720"
     token_for_all: bool = False
 
 
 class PathSettings(msgspec.Struct, frozen=True):
-    """An empty directory means the default in ``directories.py``."""
+    """The ``[paths]`` section. An empty path means the default in ``directories.py``."""
 
     run: str = ""
     state: str = ""
@@ -96,7 +100,7 @@ class PathSettings(msgspec.Struct, frozen=True):
 
 
 class LogSettings(msgspec.Struct, frozen=True):
-    """``worker_`` settings limit the logs of the ranks, the others are for the daemons' own logs."""
+    """The ``[log]`` section. The ``worker_`` settings limit the ranks' logs; the others apply to the daemons' logs."""
 
     level: str = "info"
     format: str = "text"
@@ -105,7 +109,10 @@ class LogSettings(msgspec.Struct, frozen=True):
 
 
 class SecuritySettings(msgspec.Struct, frozen=True):
-    """``keys`` is a directory, ``group`` the name of the group that shares the suite; both may be empty."""
+    """The ``[security]`` section.
+
+    ``keys`` is the key directory, and ``group`` is the Unix group that shares the cluster. Both may be empty.
+    """
 
     keys: str = ""
     insecure: bool = False
@@ -126,17 +133,17 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def run_directory(self) -> Path:
-        """For sockets and process ids. Created if missing; raises as ``for_sockets``."""
+        """The directory for sockets and pid files, created if missing. See ``for_sockets`` for errors."""
         return for_sockets(Path(self.paths.run)) if self.paths.run else run_directory()
 
     @property
     def state_directory(self) -> Path:
-        """For durable state. Created if missing; raises as ``durable``."""
+        """The directory for state that survives a reboot, created if missing. See ``durable`` for errors."""
         return durable(Path(self.paths.state)) if self.paths.state else state_directory()
 
     @property
     def log_directory(self) -> Path:
-        """For the daemons' logs. Created if missing; raises as ``durable``."""
+        """The directory for the daemons' logs, created if missing. See ``durable`` for errors."""
         return for_logs(Path(self.paths.log)) if self.paths.log else durable(self.state_directory / "log")
 
     @property
@@ -159,7 +166,7 @@ class Settings(msgspec.Struct, frozen=True):
             raise SettingsError([f"security.keys: {error}"]) from None
 
     def key_for_questions(self) -> Key | None:
-        """The operator's key, or the node's if this host has no other.
+        """Returns the key for read-only queries: the operator's key if it is usable, otherwise the node's key.
 
         Raises:
             SettingsError: neither can be used.
@@ -173,7 +180,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def guest(self) -> str:
-        """This user's name in a shared suite of another user; empty in the user's own suite."""
+        """This user's name in a shared cluster of another user; empty in the user's own cluster."""
         is_own = not self.security.group or owner_of(self.coordinator.address) == os.geteuid()
         return "" if is_own else guest_name(os.geteuid())
 
@@ -193,7 +200,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def slots(self) -> int:
-        """The node's slots: as configured, else as in ``slots.py``."""
+        """The node's number of worker slots: ``agent.slots`` if set, otherwise ``automatic_slots``."""
         return self.agent.slots or automatic_slots(find_gpus(os.environ), os.cpu_count() or 1)
 
 
@@ -201,7 +208,7 @@ SECTIONS: dict[str, Any] = {field.name: field.type for field in msgspec.structs.
 KEYS: dict[str, msgspec.structs.FieldInfo] = {
     f"{section}.{field.name}": field for section, kind in SECTIONS.items() for field in msgspec.structs.fields(kind)
 }
-"""By ``section.name``."""
+"""The field definition of every setting, keyed by ``section.name``."""
 DIRECTORIES = ("paths.run", "paths.state", "paths.log", "security.keys", "coordinator.copies")
 """The settings that are absolute paths of directories."""
 CHOICES = {"log.level": LOG_LEVELS, "log.format": LOG_FORMATS}

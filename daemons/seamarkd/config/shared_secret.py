@@ -20,7 +20,10 @@ from seamarkd.config.text_files import EncodingError, read_text
 
 SECRET, SECRET_FILE, INSECURE = "SEAMARK_SECRET", "SEAMARK_SECRET_FILE", "SEAMARK_INSECURE"
 SHORTEST, FEWEST_DIFFERENT = 32, 6
-"""The secret must be long and random, because an attacker can test guesses offline against a recorded handshake."""
+"""Minimum length of the secret, and minimum number of distinct characters in it.
+
+The secret must be long and random, because an attacker can test guesses offline against a recorded handshake.
+"""
 PUBLIC_SECRET = "insecure"
 """The insecure mode derives its keys from this word. They stop no attacker, but still keep two jobs apart."""
 HOW_TO_MAKE = (
@@ -60,7 +63,7 @@ def _prepare_default(path: Path, *, create: bool) -> None:
     if not os.path.exists(path):
         if not create:
             risk = "everyone who reaches the master could run programs as you"
-            trusting = f"On a network that you trust, {INSECURE}=1 does without"
+            trusting = f"On a network that you trust, {INSECURE}=1 runs the job without a secret"
             raise SettingsError([f"a job on several hosts needs a secret, or {risk}. {HOW_TO_MAKE}. {trusting}"])
         path.parent.mkdir(parents=True, exist_ok=True)
         # All hosts try this at once, and the first one wins.
@@ -91,9 +94,10 @@ class JobKeys:
         self.daemon, self.visitor = self._key("daemon", ""), self._key("operator", "")
 
     def member(self, incarnation: str) -> Key:
-        """Returns the key that only one start of the head accepts.
+        """Returns the client key that only this ``incarnation`` of the head accepts.
 
-        ZeroMQ reconnects by itself. With a lasting key, the ranks of a lost master would join the job of the next one.
+        ZeroMQ reconnects automatically. With a permanent key, the ranks of a lost master would join the next master's
+        job.
         """
         return self._key("client", incarnation)
 

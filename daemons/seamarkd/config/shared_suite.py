@@ -1,4 +1,4 @@
-"""A suite that several users of a host share: its owner, who may connect, and the names of the other users' nodes."""
+"""A cluster that several users of a host share: its owner, who may connect, and the names of the other users' nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GUEST = "user-"
 
 
 def owner_of(address: str) -> int:
-    """The user id of the suite at an ``ipc://`` address: the owner of the socket's directory."""
+    """The user id of the cluster at an ``ipc://`` address: the owner of the socket's directory."""
     directory = Path(address.removeprefix("ipc://")).parent
     try:
         return directory.stat().st_uid
@@ -50,7 +50,7 @@ def _who_may_connect(path: str) -> str:
 
 
 def guest_name(uid: int) -> str:
-    """The name of a user who shares the suite but does not own it, and of the node of that user's agent."""
+    """The name of a user who shares the cluster but does not own it, and of the node of that user's agent."""
     return f"{GUEST}{uid}"
 
 

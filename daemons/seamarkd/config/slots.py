@@ -1,6 +1,6 @@
 """The GPUs of an agent, and the default of ``agent.slots``.
 
-That is one worker for each GPU; without GPUs, one for each processor, and at least 8.
+The default is one worker per GPU. Without GPUs, it is one per CPU, and at least 8.
 
 GPUs are counted by their device files. torch and the driver would create a CUDA context in the agent, which takes GPU
 memory from the workers.
@@ -18,7 +18,7 @@ FEWEST_WITHOUT_GPUS = 8
 CUDA_VARIABLE = "CUDA_VISIBLE_DEVICES"
 NVIDIA_VARIABLES = (CUDA_VARIABLE,)
 AMD_VARIABLES = ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", CUDA_VARIABLE)
-"""The first one that is set is used, as in torch."""
+"""The environment variables that select AMD GPUs. As in torch, the first one that is set is used."""
 ORDER_VARIABLE = "CUDA_DEVICE_ORDER"
 """The environment variable that determines which GPU a device index refers to."""
 
@@ -28,20 +28,20 @@ class Gpus(NamedTuple):
 
     installed: int = 0
     visible: int = 0
-    """How many of them the workers see."""
+    """The number of GPUs visible to workers."""
     variable: str = ""
-    """The environment variable that limits them; empty if none does."""
+    """The environment variable that restricts the visible GPUs, or an empty string."""
     mig_devices: int = 0
 
 
 class AgentGpus(NamedTuple):
-    """The GPUs that an agent has for jobs. The default is an agent that knows of none."""
+    """The GPUs that an agent can assign to jobs. The default value has no GPUs."""
 
     names: tuple[str, ...] = ()
     variables: tuple[str, ...] = NVIDIA_VARIABLES
-    """The environment variables that select GPUs of this make."""
+    """The environment variables that select GPUs of this vendor."""
     environment: tuple[tuple[str, str], ...] = ()
-    """The agent's own variables that give these names their meaning."""
+    """The agent's GPU selection and ordering environment variables, which determine what ``names`` refer to."""
 
     @property
     def known(self) -> bool:
@@ -50,14 +50,14 @@ class AgentGpus(NamedTuple):
 
 
 def automatic_slots(gpus: Gpus, processors: int) -> int:
-    """The slots of a node without ``agent.slots``."""
+    """Returns a node's number of worker slots when ``agent.slots`` is not set."""
     return gpus.visible or max(FEWEST_WITHOUT_GPUS, processors)
 
 
 def find_gpus(environ: Mapping[str, str], root: Path = Path("/"), *, rocm: bool | None = None) -> Gpus:
     """The GPUs that a process with this environment sees; ``root`` has ``/dev``, ``/proc`` and ``/sys``.
 
-    AMD GPUs count only if torch is built for ROCm: many processors have one for graphics.
+    AMD GPUs count only if torch is built for ROCm, because many CPUs have an integrated AMD GPU.
     """
     installed, variables = _installed(root, rocm)
     if not installed:
@@ -69,9 +69,9 @@ def find_gpus(environ: Mapping[str, str], root: Path = Path("/"), *, rocm: bool 
 
 
 def agent_gpus(environ: Mapping[str, str], root: Path = Path("/"), *, rocm: bool | None = None) -> AgentGpus:
-    """The GPUs of an agent with this environment: those that its variable selects, or all of the host.
+    """Returns an agent's GPUs: those selected by CUDA_VISIBLE_DEVICES or its equivalent, otherwise all of the host.
 
-    Where no device files show GPUs, as in WSL, the variable is believed.
+    If there are no GPU device files, as in WSL, the environment variable is trusted.
     """
     installed, variables = _installed(root, rocm)
     variable = first_set(environ, variables)
@@ -86,7 +86,7 @@ def first_set(environ: Mapping[str, str], variables: Sequence[str]) -> str:
 
 
 def named_gpus(environ: Mapping[str, str], variables: Sequence[str]) -> list[str] | None:
-    """The names in the first of these variables that is set, valid or not; None if none is set."""
+    """Returns the unvalidated GPU names in the first of ``variables`` that is set, or None if none is set."""
     variable = first_set(environ, variables)
     return [name.strip() for name in environ[variable].split(",") if name.strip()] if variable else None
 
@@ -104,7 +104,10 @@ def visible_devices(installed: int, names: str) -> int:
 
 
 def _selected(installed: float, names: str) -> list[str]:
-    """As in CUDA, the list ends before the first invalid name, and a repeated name makes it select nothing."""
+    """Returns the GPUs selected by a list such as CUDA_VISIBLE_DEVICES.
+
+    As in CUDA, the list ends before the first invalid name, and a list with a repeated name selects nothing.
+    """
     found: list[str] = []
     for name in (part.strip() for part in names.split(",")):
         if not is_gpu_name(name, installed):

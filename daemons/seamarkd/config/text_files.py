@@ -14,7 +14,7 @@ from pathlib import Path
 from re import Pattern
 
 HASH_COMMENTS = re.compile(r"#[^\n]*")
-"""From # to the end of the line."""
+"""Matches a comment from # to the end of the line."""
 TOML_COMMENTS = re.compile(
     r"""
     \"{3} (?: \\. | [^\\] )*? \"{3,5} | '{3} .*? '{3,5}      # texts of several lines
@@ -23,7 +23,7 @@ TOML_COMMENTS = re.compile(
     """,
     re.DOTALL | re.VERBOSE,
 )
-"""Comments and quoted texts: a # in quotes begins no comment."""
+"""Matches TOML comments and quoted strings, so that a # inside a string is not taken for a comment."""
 MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # must be first: it begins with the mark of UTF-16
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -32,11 +32,11 @@ MARKS = (
 )
 BYTE_ORDER_MARK = "\ufeff"
 NOT_UTF8 = re.compile("[\udc80-\udcff]+")
-"""How Python decodes bytes that are not UTF-8 (``surrogateescape``)."""
+"""Matches the surrogates that ``surrogateescape`` produces for bytes that are not valid UTF-8."""
 
 
 class EncodingError(ValueError):
-    """A file is not valid text. ``line`` is where; ``reason`` also says what to do."""
+    """Raised if a file is not valid text. ``line`` is the line number, and ``reason`` includes the fix."""
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"line {line}: {reason}")
@@ -59,7 +59,7 @@ def read_text(path: Path, comments: Pattern[str] | None = None) -> str:
 
 
 def decode(data: bytes, comments: Pattern[str] | None = None) -> str:
-    """As ``read_text``, for the contents of a file."""
+    """Decodes a file's bytes and normalizes its line endings. See ``read_text`` for ``comments`` and errors."""
     encoding = next((name for mark, name in MARKS if data.startswith(mark)), "") or _without_mark(data)
     try:
         text = data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict")
@@ -84,7 +84,10 @@ def decode(data: bytes, comments: Pattern[str] | None = None) -> str:
 
 
 def _without_mark(data: bytes) -> str:
-    """UTF-16 if its zero bytes prove it: ASCII letters have one each, always in the same half."""
+    """Detects whether data without a byte-order mark is UTF-16 or UTF-8.
+
+    In UTF-16, every ASCII character has one zero byte, always in the same position of its byte pair.
+    """
     low, high = data[::2].count(0), data[1::2].count(0)
     if len(data) % 2 == 0 and max(low, high) * 8 >= len(data) > 0 and not min(low, high):
         return "utf-16-le" if high else "utf-16-be"

@@ -11,11 +11,11 @@ from seamarkd.config.text_files import TOML_COMMENTS, read_text
 
 LINE = re.compile(r"at line (\d+)")
 HINTS = (
-    (r".*[\u2018-\u201f\u00ab\u00bb]", 'use straight quotes (") around a text, not those of a word processor'),
-    (r".*([^\S \t]|[\u200b-\u200f\u2060])", "it has a character that only looks like a blank: type the line again"),
-    (r"[^=#]*=\s*(?!(true|false)\b)(?i:true|false|yes|no|on|off)\b", "write true or false, in small letters"),
-    (r"[^=#]*=\s*(?!true\b|false\b)[^\s\"'\[{#\d+-]", 'write a text in quotes, as in level = "info"'),
-    (r"[^=#]*=\s*(#|$)", 'a value is missing; an empty text is ""'),
+    (r".*[\u2018-\u201f\u00ab\u00bb]", 'use straight quotes (") around a string, not typographic quotes'),
+    (r".*([^\S \t]|[\u200b-\u200f\u2060])", "it has a character that only looks like a space: type the line again"),
+    (r"[^=#]*=\s*(?!(true|false)\b)(?i:true|false|yes|no|on|off)\b", "write true or false, in lowercase"),
+    (r"[^=#]*=\s*(?!true\b|false\b)[^\s\"'\[{#\d+-]", 'put strings in quotes, as in level = "info"'),
+    (r"[^=#]*=\s*(#|$)", 'a value is missing; an empty string is ""'),
     (r"\s*```", "delete the lines that begin with ```"),
     (r"\s*[\w.-]+\s*:", "write = between a key and its value, not a colon"),
 )

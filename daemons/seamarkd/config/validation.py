@@ -19,13 +19,13 @@ from seamarkd.config.web_address import web_endpoint
 
 WILDCARDS = ("*", "0.0.0.0", "::")
 MAX_NODE_NAME = 190
-"""Characters: messages allow 200, and the names of further agents on a host end with a number."""
+"""Maximum length of a node name. The protocol allows 200 characters, and additional agents append a number."""
 TYPE_NAMES = {
     str: "text in quotes",
     int: "a whole number",
     bool: "true or false",
     float: "a number of seconds",
-    list[str]: "a list of texts in quotes",
+    list[str]: "a list of quoted strings",
 }
 RANGES: dict[str, tuple[str, float, float]] = {
     "lighthouse.beat_interval": ("a number of seconds", 0.02, 10),
@@ -45,7 +45,7 @@ NOT_LOOPBACK = (
 
 
 def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
-    """The keys with wrong values, each with a sentence. ``values`` has the values of all settings."""
+    """Returns a (key, error message) pair for each invalid setting. ``values`` must contain all settings."""
     problems: list[tuple[str, str]] = []
     endpoints: dict[str, list[tuple[str, str]]] = {}
     pages: dict[str, list[tuple[str, str]]] = {}
@@ -94,7 +94,7 @@ def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
 
 
 def heads_problems(endpoints: Mapping[str, list[tuple[str, str]]]) -> list[tuple[str, str]]:
-    """What is wrong with the addresses of several heads. ``endpoints`` has hosts and ports by setting."""
+    """Validates the addresses of a multi-head cluster. ``endpoints`` maps settings to (host, port) pairs."""
     several = {key: places for key, places in endpoints.items() if len(places) > 1}
     problems = []
     for key, places in several.items():
@@ -118,7 +118,7 @@ def _each(value: str) -> list[str]:
 
 
 def _value_problem(key: str, value: object) -> str:
-    """What is wrong with a value by itself; empty if nothing is. Addresses are checked by ``parse_endpoint``."""
+    """Validates one value, and returns an error message or an empty string. ``parse_endpoint`` checks addresses."""
     if not _has_type(value, KEYS[key].type):
         return f"must be {TYPE_NAMES[KEYS[key].type]}, not {value!r}"
     if key in RANGES:
@@ -149,7 +149,7 @@ def _value_problem(key: str, value: object) -> str:
 
 
 def _database_problem(url: str) -> str:
-    """What is wrong with the address of a database. It may have a password, so it is not quoted."""
+    """Returns the error in a database URL, or an empty string. The URL is not quoted, as it may contain a password."""
     if not url.startswith(("postgresql://", "postgres://")):
         return "must be like postgresql://USER@HOST/DATABASE, or empty for an SQLite file"
     try:
@@ -158,13 +158,13 @@ def _database_problem(url: str) -> str:
         is_text = False
     else:
         is_text = not re.search("%(?![0-9A-Fa-f]{2})", url)
-    return "" if is_text else "has a % that begins no character: write %25 for a % in the password"
+    return "" if is_text else "has an invalid percent escape: write %25 for a % in the password"
 
 
 def _sharing_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
-    """Why a group can't share the suite. It needs unix sockets, because only there the kernel says who connects."""
+    """Validates a shared cluster's settings. It needs unix sockets, where the kernel identifies the connecting user."""
     problems = [
-        (key, f"{values[key]}: a shared suite uses unix sockets: remove {key} or security.group")
+        (key, f"{values[key]}: a shared cluster uses unix sockets: remove {key} or security.group")
         for key in ADDRESSES
         if str(values[key]).startswith("tcp://")
     ]
@@ -195,7 +195,10 @@ def _role_problem(role: str) -> str:
 
 
 def _health_check_problem(check: str) -> str:
-    """Whether the file can be executed is checked by the agent."""
+    """Returns an error message unless ``check`` is a built-in health check or an absolute path.
+
+    The agent checks later whether the file is executable.
+    """
     if check in HEALTH_CHECKS or (os.path.isabs(check) and check.isprintable()):
         return ""
     hint = suggest(check, HEALTH_CHECKS)

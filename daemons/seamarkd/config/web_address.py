@@ -1,4 +1,4 @@
-"""The address of the web page, which is written like those of the metrics."""
+"""Parses the address of the web page, which has the same format as a metrics address."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def web_endpoint(address: str) -> tuple[str, int]:
 
 
 def page_at(address: str, own_host: str) -> str:
-    """What people write into a browser; ``own_host`` is the name by which other hosts reach this one."""
+    """Returns the URL of the web page. ``own_host`` is the name by which other hosts reach this host."""
     host, port = web_endpoint(address)
     if host in ("0.0.0.0", "::"):
         host = LOOPBACK if is_loopback(own_host) else own_host

@@ -1,4 +1,4 @@
-"""How a command talks to a daemon: it sends a request, repeats it, and waits for the answer until a deadline.
+"""The client through which commands send requests to a daemon, retrying until a response or a deadline.
 
 ``DaemonClient`` is one connection. The functions below it open a connection for a single request.
 """
@@ -76,7 +76,7 @@ class DaemonClient:
 
     @property
     def silence_hint(self) -> str:
-        """Why no daemon answers: no head leads, or it ignores users without the right key. Empty if unknown."""
+        """A hint on why the daemon does not respond, such as no leading head or a wrong key. Empty if unknown."""
         if self._has_several_heads and not security_mechanism(self._address, LEADER_TIMEOUT):
             return " (no head leads: seamark doctor on a head says whether it reaches the database)"
         if self._key is not None:
@@ -116,7 +116,7 @@ class DaemonClient:
             self._repeat_after = 0.0 if self._has_several_heads else REPEAT_INTERVAL
 
     def receive(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
-        """The next message; None after ``timeout`` seconds, or when one of the others is readable.
+        """Returns the next message, or None after ``timeout`` seconds or when a socket in ``others`` is readable.
 
         A message that can't be read is skipped. The command prints each such problem once.
         """
@@ -129,7 +129,10 @@ class DaemonClient:
             return None
 
     def _read(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
-        """Raises ProtocolError for a message that can't be read, unless its type is one of a newer release."""
+        """Receives and decodes one message, or returns None if none arrives.
+
+        Raises ProtocolError for an undecodable message. Unknown message types, as sent by newer releases, are ignored.
+        """
         if self._socket not in zmq.select([self._socket, *others], [], [], max(0.0, timeout))[0]:
             return None
         received = receive_with_frame(self._socket)
@@ -161,7 +164,7 @@ class DaemonClient:
             if now >= notice_at:
                 notice_at = deadline
                 if why := no_permission(self._address):
-                    raise UnreachableError(f"{self._address}: {why}; seamark run --standalone needs no suite")
+                    raise UnreachableError(f"{self._address}: {why}; seamark run --standalone needs no cluster")
                 click.echo(f"waiting for an answer from {self._address}", err=True)
             if now >= repeat_at:
                 self._send(make(request))
@@ -174,12 +177,12 @@ class DaemonClient:
                 return message
         raise UnreachableError(
             f"no answer from the coordinator at {self._address} within {timeout:g} s{self.silence_hint}. "
-            f"seamark status shows what runs; {how_to_start(self._address)}; seamark run --standalone needs no suite"
+            f"seamark status shows what runs; {how_to_start(self._address)}; seamark run --standalone needs no cluster"
         )
 
 
 def ask_coordinator(config: Path | None, make: Callable[[int], Message], answer: type[T]) -> T:
-    """Sends one request to the suite's coordinator and waits for the answer. A refusal becomes a usage error."""
+    """Sends one request to the cluster's coordinator and waits for the answer. A refusal becomes a usage error."""
     settings = load(config, os.environ, {})
     try:
         with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
@@ -189,14 +192,14 @@ def ask_coordinator(config: Path | None, make: Callable[[int], Message], answer:
 
 
 def ask(settings: Settings) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
-    """The status of both daemons of the suite; in place of a missing answer, the reason."""
+    """Returns the coordinator's and the lighthouse's status. An error message replaces a missing response."""
     return ask_both(settings.coordinator.address, settings.lighthouse.address, settings.key_for_questions())
 
 
 def ask_both(
     coordinator: str, lighthouse: str, key: Key | None
 ) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
-    """As ``ask``, for the daemons at these addresses."""
+    """Queries a coordinator and a lighthouse in parallel, and returns a status or an error message for each."""
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(ask_one, coordinator, CoordinatorStatus, key=key)
         second = pool.submit(ask_one, lighthouse, LighthouseStatus, key=key)
@@ -218,17 +221,17 @@ def ask_one(
 
 
 def with_real_version(status: Status, release: str) -> Status:
-    """The status with the version that the daemon runs; ``release`` is the one that its connection names.
+    """Returns ``status`` with the version that the daemon actually runs. ``release`` comes from its connection.
 
-    A daemon of release 0.1.0 reads its version from the disk when it is first asked, so after an upgrade it reports the
-    new one. But it is the only release that names none when it accepts a connection.
+    A 0.1.0 daemon reads its version from disk when first queried, so after an upgrade it reports the new version. It is
+    recognizable as the only release that announces no release when it accepts a connection.
     """
     return status if release else replace(status, software=f"seamark {FIRST}")
 
 
 @contextmanager
 def first_request(max_nodes: int) -> Iterator[None]:
-    """If there is no answer to the first request of a command, adds how to start a suite for several nodes."""
+    """Wraps a command's first request, and adds multi-node launch advice to an UnreachableError if needed."""
     try:
         yield
     except UnreachableError as error:
@@ -238,6 +241,6 @@ def first_request(max_nodes: int) -> Iterator[None]:
 
 
 def how_to_start(address: str) -> str:
-    """How to start the suite whose coordinator or lighthouse has this address."""
+    """How to start the cluster whose coordinator or lighthouse has this address."""
     owner = owner_of(address) if address.startswith("ipc://") else os.geteuid()
-    return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"
+    return "seamark up starts a cluster" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"

@@ -6,7 +6,7 @@ from seamarkd.exit_codes import FAILED, UNREACHABLE
 
 
 class CommandError(Exception):
-    """The sentence for the user, and the command's exit code."""
+    """An error that ends a command, with a message for the user and an exit code."""
 
     code = FAILED
 
@@ -22,4 +22,4 @@ class UnreachableError(CommandError):
 
 
 class RefusedError(Exception):
-    """A daemon refused a request; the sentence is its reason."""
+    """Raised when a daemon refuses a request. The message is the daemon's reason."""

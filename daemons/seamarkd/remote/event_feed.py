@@ -67,7 +67,10 @@ class EventFeed:
         return [group.job for group in answer.groups]
 
     def clock_offset(self) -> float | None:
-        """Unix time minus the clock of the lighthouse's events; None for a lighthouse of release 0.1.0 elsewhere."""
+        """Returns Unix time minus the lighthouse's event clock.
+
+        Returns None if the lighthouse is on another host and either runs release 0.1.0 or does not respond.
+        """
         try:
             answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, STATUS_TIMEOUT)
         except UnreachableError:

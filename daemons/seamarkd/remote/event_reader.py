@@ -39,11 +39,11 @@ class EventReader:
         return [*items, *self._skip_to(job, snapshot.epoch, snapshot.sequence)]
 
     def event(self, event: Event) -> list[Event | str]:
-        """What to print for an event of the subscription."""
+        """Handles a live event, and returns the events and notices to print, including any missed earlier events."""
         return [*self._catch_up(event.job, event.epoch, event.sequence - 1), *self._take(event)]
 
     def beat(self, beat: EventBeat, only: str | None) -> list[Event | str]:
-        """What to print for the lighthouse's beat: its numbers show whether the last events of a job were missed."""
+        """Handles a lighthouse heartbeat, and returns any missed events that it reveals, with notices."""
         jobs = [job for job in beat.latest if only in (None, job)]
         return [item for job in jobs for item in self._catch_up(job, beat.epoch, beat.latest[job])]
 
@@ -63,7 +63,7 @@ class EventReader:
             return [*sentences, f"{job}: {error}"]
 
     def _take(self, event: Event) -> list[Event | str]:
-        """The event unless it was returned before, after a sentence about the missing ones before it."""
+        """Marks an event as read and returns it, preceded by a notice about any gap. Old events yield an empty list."""
         cursor = self._cursors[event.job]
         if cursor.turn(event.epoch) == "old" or event.sequence <= cursor.position(event.job):
             return []
@@ -72,7 +72,7 @@ class EventReader:
         return [*missing, event]
 
     def _skip_to(self, job: str, epoch: int, last: int) -> list[str]:
-        """Gives up the unread events up to the number ``last``; the sentence says which these are."""
+        """Skips the unread events up to sequence number ``last``, and returns a notice that lists them."""
         cursor = self._cursors[job]
         if cursor.turn(epoch) == "old" or (first := cursor.position(job) + 1) > last:
             return []
@@ -81,5 +81,5 @@ class EventReader:
 
 
 def numbers(first: int, last: int) -> str:
-    """``event 7 was`` or ``events 7-9 were``."""
+    """Formats a range of events as the start of a notice: ``event 7 was`` or ``events 7-9 were``."""
     return f"event {first} was" if first == last else f"events {first}-{last} were"

@@ -15,13 +15,13 @@ from seamark.protocol.sockets import HANDSHAKE_MS, connect, make_socket
 from seamarkd.remote.zmtp_greeting import security_mechanism
 
 KEY_ADVICE = (
-    "it is revoked or from another suite, so copy this host's key from the head again (seamark keys list and seamark "
+    "it is revoked or from another cluster, so copy this host's key from the head again (seamark keys list and seamark "
     "keys add there)"
 )
 
 
 def key_refusal(address: str, key: Key | None) -> str:
-    """A sentence if a daemon runs at this address and does not accept the key; empty otherwise."""
+    """Returns an error message if a daemon runs at ``address`` and rejects ``key``, else an empty string."""
     if key is None or security_mechanism(address) != "CURVE" or _completes_handshake(address, key):
         return ""
     # The daemon may have ended during the handshake.

@@ -17,7 +17,7 @@ TIMEOUT = 1.0
 SIGNATURE = b"\xff" + bytes(8) + b"\x7f"
 VERSION = b"\x03\x00"
 MECHANISM = slice(12, 32)
-"""The mechanism's place in the greeting; the rest of it is zeros."""
+"""The position of the zero-padded mechanism name in the ZMTP greeting."""
 
 
 def security_mechanism(address: str, timeout: float = TIMEOUT) -> Mechanism:

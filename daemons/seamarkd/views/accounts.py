@@ -1,4 +1,4 @@
-"""Adds up the time of jobs and the cost of their faults, for ``seamark report`` and the web page."""
+"""Aggregates job time and fault costs for ``seamark report`` and the web page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from seamark.protocol.messages import FaultCost, JobTime, Report
 
 By: TypeAlias = Literal["host", "job", "user", "cause"]
 CLASSES = ("productive", "starting", "checkpointing", "repeating", "recovering", "waiting")
-"""The classes of rank-seconds in ``JobTime``."""
+"""The categories into which ``JobTime`` splits a job's rank-seconds."""
 UNITS = {"min": 60.0, "h": 3_600.0, "d": 86_400.0, "w": 604_800.0}
 UNKNOWN = "unknown"
 
@@ -24,8 +24,8 @@ class Accounts(Struct):
 
     Attributes:
         since: Unix time of the midnight with which the records begin.
-        source: where they come from, for people.
-        planned: the restarts that were no faults.
+        source: a description of where the records came from.
+        planned: the restarts that were not caused by faults.
     """
 
     since: float
@@ -36,7 +36,10 @@ class Accounts(Struct):
 
     @classmethod
     def from_pages(cls, ask: Callable[[str], Report]) -> Self:
-        """All pages of an answer. ``ask`` returns the page after a record's name, or the first one for no name."""
+        """Collects all pages of a report.
+
+        ``ask(name)`` returns the page after the record with that name, or the first page if the name is empty.
+        """
         accounts, page = cls(0.0), ask("")
         accounts.add(page)
         while page.following:
@@ -53,7 +56,7 @@ class Accounts(Struct):
 
 
 class Group(Struct):
-    """The sums of a host, job, user, cause or day.
+    """Time and fault totals for one host, job, user, cause or day.
 
     Attributes:
         seconds: rank-seconds by class. They are not known by host or cause.
@@ -77,12 +80,12 @@ class Group(Struct):
 
     @property
     def time(self) -> float:
-        """The rank-seconds of all classes."""
+        """The total rank-seconds across all categories."""
         return sum(self.seconds.values())
 
 
 def grouped(accounts: Accounts, by: By) -> list[Group]:
-    """The groups, beginning with most faults for hosts and causes, and with most time for jobs and users."""
+    """Returns totals grouped by ``by``. Hosts and causes are sorted by most faults, jobs and users by most time."""
     groups: dict[str, Group] = {}
     if by in ("job", "user"):
         for time in accounts.times:
@@ -101,7 +104,7 @@ def by_day(accounts: Accounts) -> dict[str, Group]:
 
 
 def total(accounts: Accounts) -> Group:
-    """The sums of all jobs."""
+    """Returns the time and fault totals across all jobs."""
     found = Group("total")
     for time in accounts.times:
         _add_time(found, time)
@@ -111,7 +114,7 @@ def total(accounts: Accounts) -> Group:
 
 
 def beginning(text: str, now: datetime) -> datetime:
-    """The time that ``--since`` means: ``7d`` before now, or a date.
+    """Parses a ``--since`` value, which is either a duration before ``now``, such as ``7d``, or a date.
 
     Raises:
         ValueError: the text is neither.

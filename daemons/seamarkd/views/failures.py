@@ -1,4 +1,4 @@
-"""Failures and other events as people read them: who failed, why, when, and what to check."""
+"""Human-readable descriptions of failures and other events: what failed, why, when, and what to check."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ A_BAD_STEP = "a bad step: "
 
 
 def describe(failure: Failure) -> str:
-    """A failure in one line. No rank has failed if one joins or leaves as planned, or all go back after a bad step."""
+    """Describes a failure in one line. Planned joins and departures, and bad-step rollbacks, blame no rank."""
     text = first_line(failure.cause.text)
     if is_bad_step(failure.cause):
         return f"{A_BAD_STEP}{bad_step_in(text)}"
@@ -42,7 +42,7 @@ def further_failures(incident: Incident) -> list[Failure]:
 
 
 def what_followed(incident: Incident, *, has_ended_job: bool) -> list[str]:
-    """Which processes were restarted after an incident that no quorum has ended."""
+    """Describes which processes were restarted after an incident that did not end with a new quorum."""
     alone = [
         f"only {subject_of(failure)} was restarted: forked "
         f"{max(0.0, incident.started[failure.member] - began_at(failure)) * 1e3:.1f} ms later, seen by "
@@ -51,27 +51,25 @@ def what_followed(incident: Incident, *, has_ended_job: bool) -> list[str]:
         if failure.member in incident.started
     ]
     if has_ended_job and not outcome(incident):
-        return ["the job has ended with it"]
+        return ["this failure ended the job"]
     # Incidents of release 0.3.0 don't name their generation.
     if incident.ended_generation >= 0 or (incident.stamps and not alone):
         return ["all processes were restarted"]
-    return alone or ["no more is known of what followed"]
+    return alone or ["the outcome was not recorded"]
 
 
 def subject_of(failure: Failure) -> str:
-    """Who has failed."""
+    """Names what failed: a rank and its node, the TCPStore service, or another member."""
     if failure.rank >= 0:
         return f"rank {failure.rank} on {failure.node}"
     return "the TCPStore service" if failure.cause.kind == "store" else failure.member
 
 
 def first_check(failure: Failure) -> str:
-    """What to look at after a fault whose cause lies outside of Seamark and of the script; empty for others."""
+    """Returns a troubleshooting hint for a native crash, an external signal or a lost node, else an empty string."""
     cause, node = failure.cause, failure.node
     if cause.kind == "signal" and cause.status in CRASHES:
-        return (
-            "It crashed in native code. Its log has the line of the script, with the wrapper or PYTHONFAULTHANDLER=1."
-        )
+        return "It crashed in native code. Its log has the Python stack if you use the wrapper or PYTHONFAULTHANDLER=1."
     if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
         if cause.status != signal.SIGKILL:
             return "Another program or a user has sent this signal, not Seamark."

@@ -1,4 +1,4 @@
-"""Says in words that a job has become slower, and which rank the others wait for."""
+"""Describes a job's slowdown and its straggler rank."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from seamarkd.views.text import date_and_time
 
 
 def step_time(seconds: float) -> str:
-    """``8.4 ms``, ``310 ms`` or ``2.35 s``."""
+    """Formats a step duration, for example ``8.4 ms``, ``310 ms`` or ``2.35 s``."""
     if seconds >= 0.9995:
         return f"{seconds:.2f} s"
     return f"{seconds * 1e3:.{int(seconds < 0.01)}f} ms"
 
 
 def has_changed(found: Slowness) -> bool:
-    """False if a rank has computed longer than the others from the start, which is often as it should be."""
+    """Whether the job or its straggler became slower. A rank that was slower from the start is often normal."""
     return found.since >= 0 or found.usually_computes > 0
 
 
 def describe_slowness(found: Slowness) -> str:
-    """What is slow, and what to do about it."""
+    """Describes a slowdown or a straggler, with a likely cause or fix if one is known."""
     parts = []
     if found.since >= 0:
         since = date_and_time(found.since, seconds=True)
@@ -29,7 +29,7 @@ def describe_slowness(found: Slowness) -> str:
     before = f" (before: {step_time(found.usually_computes)})" if found.usually_computes else ""
     parts.append(
         f"the others wait for rank {found.rank} on {found.node}, which computes for {step_time(found.computes)} of a "
-        f"step{before}, and they for {step_time(found.others_compute)}"
+        f"step{before}, while the others compute for {step_time(found.others_compute)}"
     )
     if found.host_is_suspect:
         parts.append(f"its host may be the cause: seamark drain {found.node} moves the job")

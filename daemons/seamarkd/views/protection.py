@@ -1,4 +1,4 @@
-"""Says in words what a fault would cost a job now, and why a job that runs needs a look."""
+"""Describes how much work a fault would cost a job now, and the warnings about a running job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PLACES = {IN_MEMORY: "in memory", ON_OTHER_HOST: "on another host", ON_DISK: "on
 
 
 def fault_cost(job: JobStatus) -> str:
-    """What the death of a rank would cost, in a few words; empty if that is not known."""
+    """Returns the work that a rank failure would repeat, such as ``3 steps``, or an empty string if unknown."""
     if job.protection is None or job.protection.repeats < 0:
         return ""
     steps = job.protection.repeats
@@ -20,7 +20,10 @@ def fault_cost(job: JobStatus) -> str:
 
 
 def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
-    """Where the newest steps are and what that costs, each fact with its name. Shards have their own table."""
+    """Returns (label, text) pairs on where a job's latest steps are saved and what snapshots cost.
+
+    Returns an empty list for a job that only processes data shards, which have their own table.
+    """
     found = job.protection
     if found is None or (job.datasets and not found.kept):
         return []
@@ -33,13 +36,16 @@ def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
     if found.host_loss >= 0 and found.directory:
         is_safe = is_url(found.directory) or ON_OTHER_HOST in found.kept or ON_DISK not in found.kept
         facts.append(
-            ("a lost machine costs", counted(found.host_loss, "step") + ", or all if it has the disk" * (not is_safe))
+            (
+                "a lost machine costs",
+                counted(found.host_loss, "step") + ", or everything if the checkpoints are on its disk" * (not is_safe),
+            )
         )
     if not has_snapshots:
         facts.insert(0, ("snapshots", "none"))
     elif found.seconds:
         facts.append(("snapshots", f"{step_time(found.seconds)} each, {100 * found.share:.1f} % of the time"))
-    spare = f"{found.spare} {'is warm' if found.is_spare_warm else 'still imports'}" if found.spare else "none"
+    spare = f"{found.spare} {'is warm' if found.is_spare_warm else 'is still importing'}" if found.spare else "none"
     return [*facts, ("spare node", spare)]
 
 
@@ -50,18 +56,18 @@ def _kept(found: Protection, place: str) -> str:
 
 
 def describe_protection(job: JobStatus) -> str:
-    """All of it on one line; empty for a job without ranks."""
+    """Joins ``fault_cost`` and ``protection_facts`` into one line. Returns an empty string for a job without ranks."""
     cost = [f"a fault now repeats {steps}"] if (steps := fault_cost(job)) else []
     return " · ".join([*cost, *(f"{name}: {text}" for name, text in protection_facts(job))])
 
 
 def warnings(job: JobStatus) -> dict[str, str]:
-    """What is wrong with a job that runs, by a key that stays the same while the numbers in the text change."""
+    """Returns the warnings about a running job. Each key stays the same when the numbers in its text change."""
     found = {}
     if job.protection is not None and job.protection.dropped:
         found[job.protection.dropped] = job.protection.dropped
     if job.still_for:
-        found["still"] = f"it stands still: no step for {duration(job.still_for)}"
+        found["still"] = f"stalled: no step for {duration(job.still_for)}"
     if job.slowness is not None and has_changed(job.slowness):
         found["slow"] = describe_slowness(job.slowness)
     return found

@@ -1,4 +1,4 @@
-"""Judges the status of the daemons, for ``seamark status`` and the web page: what is wrong, and what to list.
+"""Evaluates the daemons' status for ``seamark status`` and the web page, finding problems and building rows.
 
 The result is a ``Report`` of records. Each front end chooses its own columns and layout.
 """
@@ -36,18 +36,18 @@ from seamarkd.views.pace import describe_slowness, has_changed
 from seamarkd.views.protection import warnings
 from seamarkd.views.text import date_and_time, duration, user_name
 
-NO_SUITE = "no suite and no standalone job runs on this host"
+NO_SUITE = "no cluster and no standalone job runs on this host"
 MEMBERS_SHOWN = 20
-"""Ranks or replica groups of one job that get a row."""
+"""Maximum number of ranks or replica groups shown per job."""
 ENDED_SHOWN = 10
 SILENT_BEATS = 5
 """Missing heartbeats after which a node is shown as silent."""
 MAX_LATENESS = 0.5
-"""Seconds. If the lighthouse is later than this, it finds lost hosts noticeably later."""
+"""Lighthouse lag, in seconds, above which the detection of lost hosts is noticeably delayed."""
 STANDBY_MISSING = 10.0
 """Seconds without a sign of a standby after which it counts as missing."""
 RECENT = 300.0
-"""Seconds for which refused messages are a warning."""
+"""Seconds for which a rejected message is reported as a warning rather than a remark."""
 LOST_NODES = "a lost node is shown until it is back, or until seamark forget NODE removes it"
 QUARANTINED_NODES = "a node in quarantine takes no jobs: test or repair it, and then run seamark undrain NODE"
 REFUSALS = {
@@ -56,19 +56,22 @@ REFUSALS = {
     "not_allowed": "messages that their sender may not send",
     "other_node": "messages in the name of another node",
 }
-"""The reasons that daemons count, in words."""
+"""Descriptions of the reasons for which daemons reject peers."""
 
 Daemons: TypeAlias = tuple[CoordinatorStatus | str, LighthouseStatus | str]
-"""The answers of both daemons. In place of a missing answer stands the reason."""
+"""The coordinator's and the lighthouse's status. An error message replaces a missing response."""
 Severity: TypeAlias = Literal["problem", "warning", "note", "remark"]
-"""A problem makes the exit code other than 0. A warning is about now, and does not. A note is what a job has said at
-some time. A remark only informs."""
+"""The severity of a finding.
+
+A problem causes a nonzero exit code. A warning describes a current condition and does not affect the exit code. A note
+is a message that a job reported at some point. A remark is informational.
+"""
 Health: TypeAlias = Literal["good", "warn", "bad"]
 """The health of a node. ``warn`` means that it is draining or has left cleanly."""
 
 
 class Finding(NamedTuple):
-    """Something that the user should know. ``job`` is its subject; empty if it concerns a node or the whole suite."""
+    """A message in the status report. ``job`` is empty if it concerns a node or the whole cluster."""
 
     severity: Severity
     text: str
@@ -76,22 +79,22 @@ class Finding(NamedTuple):
 
 
 class DaemonRow(NamedTuple):
-    """A lighthouse or a coordinator, also one of a standby head."""
+    """The status row of a lighthouse or coordinator, which may be a standby."""
 
     role: str
     state: str
     details: str
-    """What is wrong with it, or the address of a standby."""
+    """The daemon's problem, if any, or the address of a standby."""
     bad: bool
     answer: CoordinatorStatus | LighthouseStatus | None = None
 
 
 class NodeRow(NamedTuple):
-    """A node. The texts are empty if the daemon that knows them does not answer."""
+    """The status row of a node. Text fields are empty if the daemon that provides them does not respond."""
 
     name: str
     slots: str
-    """Used and all slots: ``2/8``."""
+    """Used and total slots, for example ``2/8``."""
     beat_age: float | None
     version: str
     """The version of the node's agent, if it differs from the coordinator's version."""
@@ -106,7 +109,7 @@ class NodeRow(NamedTuple):
 
 
 class GpuRow(NamedTuple):
-    """The GPUs that a job has on a node. Without a job, the free ones."""
+    """The GPUs that a job uses on a node, or the node's free GPUs if ``job`` is empty."""
 
     node: str
     gpus: list[str]
@@ -115,7 +118,7 @@ class GpuRow(NamedTuple):
 
 
 class JobRow(NamedTuple):
-    """A job, with the sentence that says why it has ended, or what it does or waits for."""
+    """The status row of a job. ``sentence`` says why the job ended, or what it is doing or waiting for."""
 
     status: JobStatus
     details: JobDetails
@@ -125,7 +128,7 @@ class JobRow(NamedTuple):
 
 
 class DatasetRow(NamedTuple):
-    """A data set of a job. It is bad if shards have failed."""
+    """The status row of a job's data set. ``bad`` is set if shards have failed or are quarantined."""
 
     job: str
     status: DatasetStatus
@@ -133,7 +136,7 @@ class DatasetRow(NamedTuple):
 
 
 class RankRow(NamedTuple):
-    """A rank. It is bad if its job misses it."""
+    """The status row of a rank. ``bad`` is set if the rank is dead or has not started."""
 
     status: MemberStatus
     state: str
@@ -141,7 +144,7 @@ class RankRow(NamedTuple):
 
 
 class ReplicaRow(NamedTuple):
-    """A replica group. One that has failed or left has a reason instead of a ``status``."""
+    """The status row of a replica group. A group that has failed or left has a ``reason`` instead of a ``status``."""
 
     name: str
     state: str
@@ -151,7 +154,7 @@ class ReplicaRow(NamedTuple):
 
 
 class Replicas(NamedTuple):
-    """The replica groups of a job: the state of their quorum, the failed groups first, and how many have no row."""
+    """A job's replica groups: the quorum state, the rows with failed groups first, and the count of omitted rows."""
 
     sentence: str
     rows: list[ReplicaRow]
@@ -160,7 +163,7 @@ class Replicas(NamedTuple):
 
 @dataclass(slots=True)
 class Report:
-    """What is known about a suite, and the exit code of ``seamark status`` for it."""
+    """The status of a cluster, with the corresponding exit code of ``seamark status``."""
 
     code: int = SUCCEEDED
     findings: list[Finding] = field(default_factory=list)
@@ -168,17 +171,17 @@ class Report:
     nodes: list[NodeRow] = field(default_factory=list)
     gpus: list[GpuRow] = field(default_factory=list)
     jobs: list[JobRow] = field(default_factory=list)
-    """The jobs that have not ended, then the latest that have, in the order of their ends."""
+    """The active jobs, followed by the most recently ended jobs in order of end time."""
     members: dict[str, list[RankRow]] = field(default_factory=dict)
-    """By job, the worst first."""
+    """The rank rows of each job, least healthy first."""
     more_members: dict[str, int] = field(default_factory=dict)
-    """By job: how many members have no row."""
+    """The number of ranks omitted from ``members`` for each job."""
     more_ended: int = 0
     """How many ended jobs have no row."""
     replicas: dict[str, Replicas] = field(default_factory=dict)
     datasets: list[DatasetRow] = field(default_factory=list)
     standalone: dict[str, StandaloneReport] = field(default_factory=dict)
-    """By job, if no suite runs."""
+    """The report of each standalone job. Filled only if no cluster is running."""
 
     def add(self, severity: Severity, text: str, job: str = "") -> None:
         self.findings.append(Finding(severity, text, job))
@@ -192,7 +195,7 @@ class Report:
 
     @property
     def notes(self) -> list[str]:
-        """The warnings too, as ``--json`` has always had them."""
+        """The texts of all warnings and notes. Warnings are included to keep ``--json`` backward compatible."""
         return [*self.warnings, *(finding.text for finding in self.of_severity("note"))]
 
     @property
@@ -206,7 +209,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class StandaloneReport:
-    """The daemons of one standalone job."""
+    """The daemon responses and the status report of one standalone job."""
 
     coordinator: CoordinatorStatus | str
     lighthouse: LighthouseStatus | str
@@ -216,11 +219,11 @@ class StandaloneReport:
 def without_suite(
     jobs: Mapping[str, Daemons],
     orphaned: Sequence[str] = (),
-    sentence: str = f"{NO_SUITE}: seamark up starts a suite",
+    sentence: str = f"{NO_SUITE}: seamark up starts a cluster",
 ) -> Report:
-    """The report for a host on which no suite runs.
+    """The report for a host on which no cluster runs.
 
-    ``jobs`` has the status of each standalone job's daemons. ``orphaned`` jobs are those of the suite whose ranks run
+    ``jobs`` has the status of each standalone job's daemons. ``orphaned`` jobs are those of the cluster whose ranks run
     although its daemons were killed. If there are neither, ``sentence`` is the problem.
     """
     standalone = {job: StandaloneReport(*answers, assess(*answers)) for job, answers in jobs.items()}
@@ -229,7 +232,7 @@ def without_suite(
     ]
     if standalone and not orphaned:
         code = max(part.report.code for part in standalone.values())
-        return Report(code, [*problems, Finding("remark", "no suite runs on this host")], standalone=standalone)
+        return Report(code, [*problems, Finding("remark", "no cluster runs on this host")], standalone=standalone)
     if orphaned:
         sentence = (
             f"no daemon runs here, but ranks of {', '.join(orphaned)} do: seamark up continues these jobs, seamark "
@@ -243,7 +246,7 @@ def without_suite(
 def assess(
     coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str, exposed: Sequence[str] = ()
 ) -> Report:
-    """The report for a suite. ``exposed`` are addresses that other machines can reach without keys."""
+    """The report for a cluster. ``exposed`` are addresses that other machines can reach without keys."""
     report = Report()
     for address in exposed:
         report.add("warning", f"{address} is open to the network without keys: everyone there can run programs")
@@ -254,7 +257,7 @@ def assess(
         _refusals(report, "the lighthouse", lighthouse.dropped, lighthouse.dropped_ago)
         if lighthouse.lateness > MAX_LATENESS:
             late = duration(lighthouse.lateness)
-            report.add("warning", f"the lighthouse runs {late} late: its host is busy, so that it finds losses later")
+            report.add("warning", f"the lighthouse runs {late} late: its host is busy, which delays failure detection")
     _nodes(report, coordinator, lighthouse)
     if isinstance(coordinator, CoordinatorStatus):
         _refusals(report, "the coordinator", coordinator.dropped, coordinator.dropped_ago)
@@ -274,7 +277,7 @@ def assess(
 
 
 def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mapping[str, float]) -> None:
-    """Messages that a daemon did not accept: a warning if the last one is recent."""
+    """Reports the messages that a daemon rejected: as a warning if the last was recent, otherwise as a remark."""
     invalid = {reason: count for reason, count in counts.items() if reason in set(Reason)}
     refused = {reason: count for reason, count in counts.items() if reason in REFUSALS}
     for found, sentence in (
@@ -298,7 +301,7 @@ def _daemon(report: Report, role: str, answer: CoordinatorStatus | LighthouseSta
 
 
 def _heads(report: Report, heads: Sequence[HeadStatus]) -> None:
-    """The daemons of a suite with several heads. A standby may be away for a moment, for instance while it restarts."""
+    """Adds the leaders and standbys of a multi-head cluster. A standby may be briefly absent, as during a restart."""
     for role in dict.fromkeys(head.role for head in heads):
         standbys = []
         for head in (head for head in heads if head.role == role):
@@ -319,7 +322,7 @@ def version_of(software: str) -> str:
 
 
 def _other_versions(coordinator: CoordinatorStatus | str) -> dict[str, str]:
-    """By node, the versions of agents that differ from the coordinator's. Release 0.1.0 does not know them."""
+    """Maps nodes to agent versions that differ from the coordinator's. A 0.1.0 coordinator reports none."""
     if isinstance(coordinator, str) or coordinator.software == f"seamark {FIRST}":
         return {}
     others = [node for node in coordinator.nodes if node.software != coordinator.software]
@@ -327,7 +330,10 @@ def _other_versions(coordinator: CoordinatorStatus | str) -> dict[str, str]:
 
 
 def _release_mismatch(coordinator: CoordinatorStatus | str, agent: str) -> str:
-    """An agent of another release may not reach the lighthouse; ``agent`` is its version if it differs."""
+    """Returns an upgrade hint if the version ``agent`` belongs to a different release than the coordinator.
+
+    Such an agent may be unable to reach the lighthouse. Returns an empty string if there is no known mismatch.
+    """
     if isinstance(coordinator, str) or not agent:
         return ""
     release, here = agent.partition(" (")[0], version_of(coordinator.software).partition(" (")[0]
@@ -365,7 +371,7 @@ def _nodes(report: Report, coordinator: CoordinatorStatus | str, lighthouse: Lig
 
 
 def _history(node: NodeStatus | None) -> tuple[str, str]:
-    """The faults of a node, and the time of its last change; empty if the coordinator does not know them."""
+    """Returns a node's fault count and the time of its last state change, or empty strings if unknown."""
     if node is None or not node.state:
         return "", ""
     # A loss is dated to the second, so that the user can find it in the logs of other systems.
@@ -373,7 +379,7 @@ def _history(node: NodeStatus | None) -> tuple[str, str]:
 
 
 def _absent_node(report: Report, node: NodeStatus) -> NodeRow:
-    """A node that is lost is a problem until it is back or removed. One that has left in order is none."""
+    """Returns the row of a node that is lost or has left cleanly. Only a lost node is reported as a problem."""
     faults, since = _history(node)
     is_lost = node.state == "lost"
     if is_lost:
@@ -383,7 +389,7 @@ def _absent_node(report: Report, node: NodeStatus) -> NodeRow:
 
 
 def _node_state(report: Report, beat: NodeHealth, silent_after: float, node: NodeStatus | None) -> tuple[str, Health]:
-    """The state of a node that the lighthouse knows, in words, and how bad it is."""
+    """Returns the state text and health of a node known to the lighthouse, and adds its problems to ``report``."""
     verdict = beat.verdict or ("silent" if beat.beat_age > silent_after else "")
     if verdict:
         report.add("problem", f"node {beat.node}: {verdict}, last beat {duration(beat.beat_age)} ago")
@@ -447,7 +453,7 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
 
 
 def with_slowness(job: JobStatus, coordinator: CoordinatorStatus) -> JobStatus:
-    """A coordinator of release 0.3.0 tells the slowness only in the details."""
+    """Returns ``job`` with ``slowness`` filled in from its details, the only place where release 0.3.0 reports it."""
     return replace(job, slowness=coordinator.details.get(job.job, JobDetails()).slowness or job.slowness)
 
 
@@ -462,12 +468,12 @@ def _ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
 
 
 def ranks_cell(job: JobStatus) -> str:
-    """A job's entry in the column "ranks". It names its unit if that is another one."""
+    """Formats a job's "ranks" cell as ``alive/total``, followed by "nodes" for a job that runs a command."""
     return f"{job.alive}/{job.world_size}" + f" {workers_called(job)}" * job.is_command
 
 
 def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
-    """What is wrong with a running or waiting job, of which so many ranks have finished; empty if nothing is."""
+    """Describes an active job's problem, or returns an empty string. ``finished`` is the number of finished ranks."""
     if job.state == "PENDING":
         return f"job {job.job} {'' if sentence.startswith('waits') else 'waits for free slots: '}{sentence}"
     if job.state == "RUNNING" and job.alive + finished < job.world_size:
@@ -478,7 +484,7 @@ def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
 
 
 def worst_first(finished: Collection[str], awaited: int, member: MemberStatus) -> tuple[bool, bool, int, int]:
-    """Sorts the ranks that are missing first, then the one that the others wait for, and the rest by their steps."""
+    """Sort key that puts missing ranks first, then the straggler ``awaited``, then the other ranks by step."""
     return member.alive or member.member in finished, member.rank != awaited, member.step, member.rank
 
 

@@ -1,4 +1,4 @@
-"""Values as people read them: dates, durations, user names, and text of others without control characters."""
+"""Formats dates, durations and user names, and escapes control characters in untrusted text."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def printable(text: str) -> str:
 
 
 def styled(*parts: str | tuple[str, str]) -> Text:
-    """A line of printable text; a part with a style is a pair. Markup and emoji codes in it have no effect."""
+    """Builds an escaped rich ``Text`` from strings and (text, style) pairs. Markup and emoji codes have no effect."""
     # Importing rich takes a seventh of the time of a command that prints nothing with it.
     from rich.text import Text
 
@@ -64,12 +64,12 @@ def date_and_time(at: float, *, seconds: bool = False) -> str:
 
 
 def step_text(step: int) -> str:
-    """The step of a rank or a replica group, which is -1 before its first one."""
+    """Formats the step of a rank or replica group. The value -1, before the first step, becomes ``none yet``."""
     return str(step) if step >= 0 else "none yet"
 
 
 def duration(seconds: float) -> str:
-    """Seconds in the unit that fits: ``3.2 s``, ``5 min``, ``7 h``, ``3 d``."""
+    """Formats a duration in a suitable unit, for example ``3.2 s``, ``5 min``, ``7 h`` or ``3 d``."""
     if seconds < 10:
         return f"{seconds:.1f} s"
     for limit, unit, name in ((120, 1, "s"), (7_200, 60, "min"), (172_800, 3_600, "h")):

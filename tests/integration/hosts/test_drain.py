@@ -137,7 +137,7 @@ def test_drain_and_undrain_by_hand(two: Suite, start: Any) -> None:
     job = start(SCRIPT, *TORCH, "--nnodes", "1:2")
     before = job.wait_world(2, 2)
     node = before[1]["node"]
-    assert f"{node} drains" in two.command("drain", node, "--reason", "a new driver")
+    assert f"{node} is draining" in two.command("drain", node, "--reason", "a new driver")
     (saved,) = wait_for("its checkpoint", lambda: job.said(1, "saved"))
     alone = wait_for("the other one", lambda: [one for one in job.said(0, "enters") if one["world"] == 1])
     assert alone[0]["step"] >= saved["step"], "it goes on from the checkpoint"

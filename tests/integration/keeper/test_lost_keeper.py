@@ -296,7 +296,7 @@ def test_what_nobody_saw_is_said_to_be_unknown(cluster: Suite, run: Run) -> None
         lose_keeper(cluster, run)
         end(run, 0, 45)
         wait_for("the rank's end", lambda: not Path(f"/proc/{pid}").exists())
-    told(run, "exit status unknown: its keeper was killed before it")
+    told(run, "exit status unknown: its fork server was killed first")
     life(run, 1)
     end(run, 1, 0)
     assert run.finish() == 0, run.text()

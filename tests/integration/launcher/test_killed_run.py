@@ -67,7 +67,7 @@ def test_the_books_tell_the_truth_and_the_name_is_free(tmp_path: Path, keeper_to
             keeper.kill()
         assert states(killed) == ["DONE", "PENDING"], "a lease ends with who gave it"
         assert "failed: its seamark run was killed" in " ".join(seamark(killed, "why", "job").split())
-        assert "no suite and no standalone job runs on this host" in seamark(killed, "status", code=2)
+        assert "no cluster and no standalone job runs on this host" in seamark(killed, "status", code=2)
         go_on.touch()
         with standalone(tmp_path, *options, **more) as again:
             assert again.finish() == 0, again.text() + again.logs()

@@ -61,7 +61,7 @@ def test_restart_and_status_find_a_cluster_whose_settings_are_not_saved(
         assert done.returncode == 0, done.stdout
         for role in ("coordinator", "lighthouse"):
             assert json.loads(done.stdout)[role]["pid"] == after[role].pid != before[role].pid
-        assert "the settings of the running suite are not saved on this host" in done.stderr
+        assert "the settings of the running cluster are not saved on this host" in done.stderr
     finally:
         suite.end()
 

@@ -14,10 +14,10 @@ from support.verifying import check
 pytestmark = pytest.mark.inprocess
 
 OWN = {
-    "usual": ("rank 1 killed in step 13: went on with step 10, 3 steps repeated", "saved values", "note: no rank used"),
-    "usual wrapped": ("all ranks killed in step 16: went on with step 15, 1 step repeated",),
+    "usual": ("rank 1 killed in step 13: resumed at step 10, 3 steps repeated", "saved values", "note: no rank used"),
+    "usual wrapped": ("all ranks killed in step 16: resumed at step 15, 1 step repeated",),
     "with_seamarks_checkpoints wrapped": ("in the first 24 steps",),
-    "by_epochs": ("rank 0 killed in step 11: went on with step 8, 3 steps repeated",),
+    "by_epochs": ("rank 0 killed in step 11: resumed at step 8, 3 steps repeated",),
     "fsdp_with_distributed_checkpoints": ("in all 20 steps",),
     "gan": ("6 parameters",),
     "two_stages wrapped": ("in all 24 steps",),

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.inprocess
 
 FROM_MEMORY = "0 steps repeated\nrank 1 killed"
 EQUAL = {
-    "for_days": (FROM_MEMORY, "in the first 24 steps", "all ranks killed in step 19: went on with step 19"),
+    "for_days": (FROM_MEMORY, "in the first 24 steps", "all ranks killed in step 19: resumed at step 19"),
     "mixed_precision": (FROM_MEMORY, "in all 20 steps", "tracked values"),
     "gan": (FROM_MEMORY,),
     "two_optimizers": (FROM_MEMORY, "in all 20 steps"),

@@ -14,11 +14,11 @@ pytestmark = pytest.mark.inprocess
 
 PRELOADED, NOT_PRELOADED = (), ("--preload", "none")
 EQUAL = {
-    "fsdp": (PRELOADED, "all ranks killed in step 16: went on with step 16", "7 tracked values"),
-    "by_epochs wrapped": (PRELOADED, "all ranks killed in step 19: went on with step 19", "in the first 24 steps"),
-    "plain": (NOT_PRELOADED, "all ranks killed in step 16: went on with step 16", "1 tracked value"),
-    "untracked_schedule wrapped": (PRELOADED, "all ranks killed in step 16: went on with step 16"),
-    "sum_in_a_variable": (PRELOADED, "all ranks killed in step 16: went on with step 16"),
+    "fsdp": (PRELOADED, "all ranks killed in step 16: resumed at step 16", "7 tracked values"),
+    "by_epochs wrapped": (PRELOADED, "all ranks killed in step 19: resumed at step 19", "in the first 24 steps"),
+    "plain": (NOT_PRELOADED, "all ranks killed in step 16: resumed at step 16", "1 tracked value"),
+    "untracked_schedule wrapped": (PRELOADED, "all ranks killed in step 16: resumed at step 16"),
+    "sum_in_a_variable": (PRELOADED, "all ranks killed in step 16: resumed at step 16"),
 }
 
 

@@ -22,7 +22,7 @@ from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS, exception_
         (3, "exit", "exited with code 3"),
         (-9, "signal", "killed by SIGKILL"),
         (-35, "signal", "killed by signal 35"),
-        (UNKNOWN_STATUS, "exit", "exit status unknown: its keeper was killed before it"),
+        (UNKNOWN_STATUS, "exit", "exit status unknown: its fork server was killed first"),
         (NOT_STARTED, "exit", "could not be started"),
     ],
 )

@@ -168,7 +168,7 @@ def test_a_hostfile_is_read_as_cluster_up_does(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("configured", "gpus", "level", "said"),
     [
-        (0, Gpus(), "ok", "GPUs: none, workers use Gloo on the CPU; slots: 8 (no GPUs and 2 processors)"),
+        (0, Gpus(), "ok", "GPUs: none, workers use Gloo on the CPU; slots: 8 (no GPUs and 2 CPUs)"),
         (0, Gpus(4, 4), "ok", "GPUs: 4; slots: 4 (one for each GPU)"),
         (2, Gpus(4, 4), "ok", "GPUs: 4; slots: 2 (agent.slots)"),
         (
@@ -223,7 +223,7 @@ def test_the_key_check_passes_if_keys_are_private_or_not_needed(tmp_path: Path) 
         (
             {"lighthouse.events": "tcp://[::1]:5"},
             "problem",
-            "can disturb the suite's jobs (tcp://[::1]:5",
+            "can disturb the cluster's jobs (tcp://[::1]:5",
         ),
         (
             {"coordinator.address": "tcp://localhost:5", "security.keys": "/k"},

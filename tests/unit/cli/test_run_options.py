@@ -45,8 +45,8 @@ def test_a_runtime_config_gives_parameters_and_failure_patterns(tmp_path: Path) 
         ("oom_retries = ", "Invalid value"),
         ("failure_patterns = 3", "must be a list of tables"),
         ("failure_patterns = 3\noom_retrys = 4", "did you mean oom_retries"),
-        ("[[failure_patterns]]\nregex = '('\nkind = 'oom'", "is no regular expression"),
-        ("[[failure_patterns]]\nregex = 'x'\nkind = 'zoom'", "is no kind of failure"),
+        ("[[failure_patterns]]\nregex = '('\nkind = 'oom'", "is not a valid regular expression"),
+        ("[[failure_patterns]]\nregex = 'x'\nkind = 'zoom'", "is not a failure kind"),
         ("[[failure_patterns]]\nregexp = 'x'", "regexp"),
     ],
 )

@@ -34,8 +34,8 @@ def test_without_a_suite_the_standalone_jobs_are_shown() -> None:
     assert (report.code, report.problems) == (1, ["b: job b runs with 1 of 2 ranks: fine"])
     out = io.StringIO()
     Console(file=out, width=200).print(draw(report))
-    assert [line for line in out.getvalue().splitlines() if line.startswith(("no suite", "standalone"))] == [
-        "no suite runs on this host",
+    assert [line for line in out.getvalue().splitlines() if line.startswith(("no cluster", "standalone"))] == [
+        "no cluster runs on this host",
         "standalone job a",
         "standalone job b",
     ]

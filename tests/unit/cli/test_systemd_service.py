@@ -64,7 +64,7 @@ def test_a_user_s_service_starts_at_boot_if_it_may_run_without_a_login(home: Pat
 
 def test_a_host_without_systemd_is_told_once(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd, "RUNS", home / "absent")
-    assert install(home) == ["this host has no systemd, so it will not rejoin the suite after a reboot"]
+    assert install(home) == ["this host has no systemd, so it will not rejoin the cluster after a reboot"]
     assert not BootService(home).start()
     assert calls(home) == []
 
@@ -91,7 +91,9 @@ def test_a_refusal_of_systemd_is_reported(home: Path) -> None:
         BootService(home).start()
     assert calls(home)[-2:] == ["--user is-active seamark.service", "--user stop seamark.service"]
     (said,) = install(home)
-    assert said.startswith("this host will not rejoin the suite after a reboot: systemctl --user daemon-reload failed")
+    assert said.startswith(
+        "this host will not rejoin the cluster after a reboot: systemctl --user daemon-reload failed"
+    )
     assert BootService(home).unit.exists(), "another host with this home directory may use it"
     BootService(home).unit.unlink()
     install(home)

@@ -133,8 +133,8 @@ def test_an_invalid_or_out_of_range_duration_is_refused(text: str) -> None:
         ),
         ('["checks/fabric"]', "'checks/fabric' is neither"),
         ('["/a\\u0007"]', "is neither"),
-        ("3", "must be a list of texts in quotes, not 3"),
-        ("[1]", "must be a list of texts in quotes, not [1]"),
+        ("3", "must be a list of quoted strings, not 3"),
+        ("[1]", "must be a list of quoted strings, not [1]"),
     ],
 )
 def test_invalid_health_checks_are_refused(tmp_path: Path, text: str, problem: str) -> None:
@@ -288,7 +288,7 @@ def test_case_spaces_and_dashes_in_keys_and_values_are_tolerated(tmp_path: Path)
 
 def test_a_key_given_twice_in_different_case_is_refused(tmp_path: Path) -> None:
     path = written(tmp_path, '[log]\nlevel = "info"\nLevel = "debug"\n')
-    assert problems(path) == [f"{path}: log.level: is given twice, in capital and in small letters"]
+    assert problems(path) == [f"{path}: log.level: is given twice, with different capitalization"]
 
 
 @pytest.mark.parametrize("address", ["tcp://127.0.0.1:29710", "tcp://localhost:29710"])

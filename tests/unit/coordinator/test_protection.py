@@ -128,7 +128,7 @@ def test_a_job_stands_still_after_a_longer_gap_than_it_has_had():
     assert job.status.still_for == 0, "it has not begun"
     job.step(1)
     job.now += STILL_AFTER + 10
-    assert [*warnings(job.status).values()] == ["it stands still: no step for 40 s"]
+    assert [*warnings(job.status).values()] == ["stalled: no step for 40 s"]
     job.step(2, 0.0)
     job.now += STILL_AFTER + 15
     assert job.status.still_for == 0, "it evaluates for so long"

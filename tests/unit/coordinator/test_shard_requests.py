@@ -308,7 +308,7 @@ def test_a_failure_is_dealt_with_at_once_while_another_job_s_shard_waits_out_its
         ({"runtime": json.dumps({"oom_retries": 5})}, ""),
         ({"runtime": json.dumps({"oom_retries": -1})}, "oom_retries: must be a whole number"),
         ({"runtime": "{"}, "Expecting property name"),
-        ({"failure_patterns": [FailurePattern("(", "oom")]}, "is no regular expression"),
+        ({"failure_patterns": [FailurePattern("(", "oom")]}, "is not a valid regular expression"),
     ],
 )
 def test_invalid_operational_parameters_are_named(changes: dict[str, object], why: str) -> None:

@@ -135,7 +135,7 @@ def test_each_problem_gives_its_exit_code_and_its_sentence(
 def test_a_host_without_a_suite_or_a_job_is_told_how_to_start_one() -> None:
     report = without_suite({})
     assert report.code == 2
-    assert report.problems == ["no suite and no standalone job runs on this host: seamark up starts a suite"]
+    assert report.problems == ["no cluster and no standalone job runs on this host: seamark up starts a cluster"]
 
 
 def test_ranks_without_daemons_are_a_problem_with_its_cure() -> None:

@@ -258,7 +258,10 @@ def test_a_job_shows_its_step_time_with_faults_and_moves_and_the_awaited_rank_fi
     slowness = Slowness(1.0, rank=1, node="gpu-01", computes=1.0, others_compute=0.25)
     view = job_view(job(slowness=slowness), [incident()], members, lambda moment: NOW + moment, pace=pace)
     Balanced(html := whole_page("job.html", {"view": view, "job": "train"}))
-    assert "the others wait for rank 1 on gpu-01, which computes for 1.00 s of a step, and they for 250 ms" in html
+    assert (
+        "the others wait for rank 1 on gpu-01, which computes for 1.00 s of a step, while the others compute for 250 ms"
+        in html
+    )
     assert "train.py --lr 3" in html
     assert [(rank.rank, rank.computes_width) for rank in view.ranks] == [(1, 100), (2, 0), (0, 25)]
     assert [(left, event.kind) for left, event in view.chart.marks] == [(500, "fault"), (900, "move")]

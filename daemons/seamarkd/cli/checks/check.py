@@ -10,7 +10,7 @@ Level = Literal["ok", "warning", "problem"]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A line of the output. ``advice`` says what to do about a warning or a problem."""
+    """The result of one diagnostic check. ``advice`` says how to fix a warning or a problem."""
 
     level: Level
     text: str

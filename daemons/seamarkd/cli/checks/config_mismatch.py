@@ -1,4 +1,4 @@
-"""Running daemons that don't match the configuration, as after a change of the file."""
+"""Detects running daemons that don't match the configuration, for example after the file was edited."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ def listens_on(pid: int, port: int) -> bool:
 
 
 def address_mismatch(daemon: str, pid: int, configured: Sequence[str]) -> str:
-    """What to do if a daemon listens on none of its configured unix sockets; empty if it listens on one."""
+    """Returns an error message if a daemon listens on none of its configured unix sockets, else an empty string."""
     actual = unix_addresses(pid)
     wanted = [address for address in configured if address.startswith("ipc://")]
     if not actual or not wanted or actual.intersection(wanted):
         return ""
     return (
-        f"your {daemon} runs at {min(actual)}, but this configuration says {wanted[0]}: seamark down stops that suite "
-        "and its jobs; then seamark up starts this one"
+        f"your {daemon} runs at {min(actual)}, but this configuration says {wanted[0]}: seamark down stops that "
+        "cluster and its jobs; then seamark up starts this one"
     )
 
 
 def key_mismatch(role: str, address: str, has_keys: bool, mechanism: Mechanism) -> str:
-    """What to do if only one of a running daemon and the configuration uses keys; empty if they agree."""
+    """Returns an error message if a daemon and the configuration disagree on using keys, else an empty string."""
     if has_keys and mechanism == "NULL":
         return (
             f"the running {role} at {address} has no keys, but security.keys is set: run seamark down, then seamark up "

@@ -1,4 +1,4 @@
-"""The check of ``seamark doctor`` for the PostgreSQL database of the suite."""
+"""The check of ``seamark doctor`` for the PostgreSQL database of the cluster."""
 
 from __future__ import annotations
 
@@ -25,11 +25,17 @@ FROM unnest(%s::text[]) AS name, unnest('{SELECT, INSERT, UPDATE, DELETE}'::text
 WHERE NOT has_table_privilege(to_regclass(name), action)
     AND NOT (action = 'DELETE' AND name IN ('leaders', 'heads', 'seamark'))
 GROUP BY name"""
-"""What the daemons need and the user lacks, in the words of GRANT. What does not exist yet will be the user's own."""
+"""SQL query for the privileges that the daemons need and the database user lacks, in GRANT syntax.
+
+Objects that do not exist yet are skipped, because the user will create and own them.
+"""
 
 
 def database(settings: Settings) -> list[Check]:
-    """Whether the daemons can use the database, and which heads lead by its clock; nothing if there is no database."""
+    """Checks that the daemons can use PostgreSQL, and reports which heads lead according to the database's clock.
+
+    Returns no checks if ``coordinator.database`` is not set.
+    """
     url = settings.coordinator.database
     if not url:
         return []

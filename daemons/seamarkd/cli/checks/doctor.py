@@ -1,4 +1,4 @@
-"""``seamark doctor``: checks whether this host can run the suite. It changes nothing."""
+"""``seamark doctor``: checks whether this host can run the cluster. It changes nothing."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ COLOURS: dict[Level, str] = {"ok": "green", "warning": "yellow", "problem": "red
     help="Also check a HOSTFILE of scripts/cluster-up.sh. Its hosts are not contacted.",
 )
 def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
-    """Checks whether this host can run the suite.
+    """Checks whether this host can run the cluster.
 
     \b
     Examples:

@@ -31,7 +31,7 @@ from seamarkd.config.slots import Gpus, automatic_slots
 from seamarkd.errors import StateError
 
 OPEN_FILES = 4_096
-"""A lighthouse needs one or two for each node, a keeper several for each worker."""
+"""Required open-file limit. A lighthouse needs one or two files per node, and a fork server several per worker."""
 PROCESSES = 1_024
 KERNEL_TESTED = (6, 1)
 KERNEL_EXIT_INFO = (6, 15)
@@ -42,7 +42,7 @@ MEMORY_FILES = ("tmpfs", "ramfs")
 
 
 def directories(settings: Settings) -> list[Check]:
-    """The three directories: private, writable, and the state on a disk of this host."""
+    """Checks that the run, state and log directories are private and writable, and that state is on a local disk."""
     mounts = [(part.mountpoint, part.fstype) for part in psutil.disk_partitions(all=True)]
     checks = []
     for name in ("run", "state", "log"):
@@ -59,7 +59,7 @@ def directories(settings: Settings) -> list[Check]:
 
 
 def file_system(path: Path, mounts: Iterable[tuple[str, str]]) -> str:
-    """The type of the file system with this path: that of the deepest mount point above it, and the last one there."""
+    """Returns the file system type of ``path``, from the last mount at the deepest mount point that contains it."""
     kind, deepest = "", -1
     for mountpoint, fstype in mounts:
         if path.is_relative_to(mountpoint) and len(Path(mountpoint).parts) >= deepest:
@@ -68,7 +68,7 @@ def file_system(path: Path, mounts: Iterable[tuple[str, str]]) -> str:
 
 
 def directory_check(name: str, path: Path, mode: int, writable: bool, kind: str) -> Check:
-    """The result for a directory with this mode, on a file system of this kind."""
+    """Checks one directory, given its permission bits ``mode`` and its file system type ``kind``."""
     where = f"{name} directory {path}"
     if not writable:
         return Check(
@@ -109,7 +109,7 @@ def keys(settings: Settings) -> Check:
 
 
 def access_check(found: Access) -> Check:
-    """Who can run programs on this host through the suite, and as which user."""
+    """Who can run programs on this host through the cluster, and as which user."""
     # A network is only a warning: the user allowed it with --insecure.
     levels: dict[Reach, Level] = {"user": "ok", "group": "ok", "keys": "ok", "host": "problem", "network": "warning"}
     level = levels[found.reach]
@@ -165,7 +165,7 @@ def versions() -> list[Check]:
 
 
 def nccl(found: str) -> list[Check]:
-    """Whether this version of NCCL allows restarts in process; no check if torch has none."""
+    """Checks that NCCL version ``found`` supports in-process restarts. Returns no checks if ``found`` is empty."""
     if not found:
         return []
     if why := why_too_old(numbers(found)):
@@ -174,7 +174,10 @@ def nccl(found: str) -> list[Check]:
 
 
 def nccl_of_torch(gpus: Gpus) -> str:
-    """The version of NCCL that torch was built with; empty if it has none, or if that does not matter here."""
+    """Returns the NCCL version that torch was built with.
+
+    Returns an empty string if torch has no NCCL, or if its metadata pins no version and this host has no GPUs.
+    """
     with suppress(PackageNotFoundError):
         for requirement in requires("torch") or ():
             if pinned := re.match(r"nvidia-nccl-cu\d+ *\(?== *([\d.]+)", requirement):
@@ -211,7 +214,7 @@ def supervisor() -> Check:
 
 
 def health(settings: Settings) -> list[Check]:
-    """Runs the agent's health checks now, and Seamark's own that are not configured."""
+    """Runs the agent's configured health checks, and also the built-in checks that are not configured."""
     if why_unsupported():
         return []  # the check of the kernel reports it
     configured = settings.agent.health_checks
@@ -226,12 +229,15 @@ def health(settings: Settings) -> list[Check]:
     ]
     if nvidia_devices() and importlib.util.find_spec("pynvml") is None:
         cure = f"{sys.executable} -m pip install nvidia-ml-py"
-        found.append(Check("warning", "health check gpu: can't ask the driver for errors of memory and NVLink", cure))
+        found.append(Check("warning", "health check gpu: can't query the driver for memory and NVLink errors", cure))
     return found
 
 
 def health_check(finding: Finding, *, configured: bool) -> Check:
-    """The result of a health check: a problem only if it is configured, because then the node takes no jobs."""
+    """Converts the result of a health check to a ``Check``.
+
+    A failed check is a problem if it is configured, because the node then accepts no jobs. Otherwise it is a warning.
+    """
     name = f"health check {finding.check}"
     if not finding.problem:
         return Check("ok", f"{name}: passes" if configured else f"{name}: passes, not configured")
@@ -241,14 +247,14 @@ def health_check(finding: Finding, *, configured: bool) -> Check:
 
 
 def gpus_and_slots(configured: int, gpus: Gpus, processors: int) -> list[Check]:
-    """The GPUs that workers see, and how many workers an agent takes if it is started here."""
+    """Reports the GPUs visible to workers, and the number of worker slots that an agent on this host would have."""
     count = configured or automatic_slots(gpus, processors)
     if configured:
         why = "agent.slots"
     elif gpus.visible:
         why = "one for each GPU"
     else:
-        why = f"no GPUs and {counted(processors, 'processor')}"
+        why = f"no GPUs and {counted(processors, 'CPU')}"
     selected = f", {gpus.variable} selects {gpus.visible} of them" if gpus.variable else ""
     number = f"{gpus.installed}{selected}" if gpus.installed else "none, workers use Gloo on the CPU"
     found = Check("ok", f"GPUs: {number}")
@@ -262,6 +268,6 @@ def gpus_and_slots(configured: int, gpus: Gpus, processors: int) -> list[Check]:
         found = Check(
             "warning",
             f"GPUs: {gpus.installed}, but {gpus.variable} selects none of them",
-            f"unset {gpus.variable}, or list the GPUs that workers may use, from 0 on",
+            f"unset {gpus.variable}, or list the GPUs that workers may use, numbered from 0",
         )
     return [found, Check("ok", f"slots: {count} ({why})")]

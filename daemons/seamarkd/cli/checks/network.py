@@ -29,14 +29,14 @@ from seamarkd.views.text import duration
 
 ASK_TIMEOUT = 0.5
 CLOCK_TOLERANCE = 0.5
-"""Seconds. Only the times in logs depend on the wall clock; Seamark decides nothing by it."""
+"""Allowed clock skew from the head, in seconds. Skew affects only log timestamps, not Seamark's decisions."""
 UNKNOWN_HOST = -1
-"""Used like an errno: the name can't be resolved."""
+"""Pseudo-errno for a host name that can't be resolved."""
 NAME_ADVICE = "use its IP address, or add the name to /etc/hosts or DNS"
 
 
 def addresses(settings: Settings) -> list[Check]:
-    """Whether each daemon answers at its address, or could use the address."""
+    """Checks that each daemon either responds at its address or could bind to it."""
     asked_at = time.time()
     try:
         key = settings.key_for_questions()
@@ -65,7 +65,7 @@ def addresses(settings: Settings) -> list[Check]:
 
 
 def _node_key(settings: Settings) -> list[Check]:
-    """The agent has another key than this command, and the head may accept only one of them."""
+    """Checks that the head accepts the agent's node key, which differs from the key that this command uses."""
     try:
         refusal = key_refusal(connectable(settings.coordinator.address), settings.key("node", settings.node))
     except SettingsError:
@@ -74,7 +74,10 @@ def _node_key(settings: Settings) -> list[Check]:
 
 
 def clock_check(head: float, asked_at: float, answered_at: float) -> Check:
-    """Whether the clocks of this host and the head agree. The answer came between the two times of this host."""
+    """Checks the clock skew between this host and the head.
+
+    ``head`` is the head's wall-clock time, which was read between the local times ``asked_at`` and ``answered_at``.
+    """
     early, late = asked_at - head, answered_at - head
     if early <= CLOCK_TOLERANCE and late >= -CLOCK_TOLERANCE:
         return Check("ok", f"clock: within {max(abs(early), abs(late), 0.001):.3f} s of the head's")
@@ -88,9 +91,10 @@ def clock_check(head: float, asked_at: float, answered_at: float) -> Check:
 
 
 def bind_error(address: str) -> int | None:
-    """The errno of an attempt to listen at a tcp address, 0 if it works; None if the address is not this host's.
+    """Tries to bind to a TCP address, and returns the errno, or 0 on success.
 
-    Also None for several heads: a standby does not listen.
+    Returns None if the address is not a TCP address of this host. Also returns None for a list of several heads,
+    because a standby does not listen.
     """
     if not address.startswith("tcp://") or len(each_address(address)) > 1:
         return None
@@ -131,7 +135,7 @@ def agent_host(settings: Settings) -> Check:
 
 
 def agent_host_check(host: str, error: int | None, *, single_host: bool) -> Check:
-    """The result for ``agent.host``, with its ``bind_error``. In a ``single_host`` suite, loopback is enough."""
+    """Checks ``agent.host``, given its ``bind_error``. A loopback address is fine in a ``single_host`` cluster."""
     advice = "set agent.host to the name or address by which other hosts reach this one"
     if error == UNKNOWN_HOST:
         return Check("problem", f"agent.host {host}: this host can't resolve the name", NAME_ADVICE)
@@ -145,7 +149,7 @@ def agent_host_check(host: str, error: int | None, *, single_host: bool) -> Chec
 
 
 def hostfile(path: Path) -> list[Check]:
-    """The hosts in a HOSTFILE, or all its mistakes. The hosts themselves are not contacted."""
+    """Parses a HOSTFILE, and reports either a summary or all of its errors. The hosts are not contacted."""
     try:
         read = parse(str(path), path.read_bytes())
     except OSError as error:
@@ -162,7 +166,7 @@ def hostfile(path: Path) -> list[Check]:
 def address_check(
     role: str, address: str, answer: CoordinatorStatus | LighthouseStatus | str, error: int | None, mismatch: str = ""
 ) -> Check:
-    """The result for a daemon's address.
+    """Checks the address of one daemon.
 
     ``answer`` is its status, or why there is none; ``error`` is the ``bind_error`` of the address. ``mismatch`` says
     why a running daemon may not answer this user, in the form ``reason: advice``.
@@ -185,7 +189,7 @@ def address_check(
 
 
 def events_check(address: str, lighthouse: LighthouseStatus | str, error: int | None, mismatch: str = "") -> Check:
-    """The result for the address of the events. It answers no requests, so the lighthouse's own answer is used."""
+    """Checks the lighthouse's event address. That socket answers no requests, so the lighthouse's status is used."""
     if not isinstance(lighthouse, str):
         if error == 0:
             return Check(

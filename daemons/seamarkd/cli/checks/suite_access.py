@@ -1,4 +1,4 @@
-"""Which users can run programs through a suite, according to its settings alone."""
+"""Which users can run programs through a cluster, according to its settings alone."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings
 
 Reach: TypeAlias = Literal["user", "group", "keys", "host", "network"]
-"""Only the suite's own user; the members of a group, each as themselves; the holders of its keys; every user of this
-host; everyone on its network."""
+"""Who can access a cluster.
+
+In order: only its owner; the members of a group, each as themselves; the holders of its keys; every user of this host;
+everyone on the network.
+"""
 ADVICE = (
     "set security.keys (seamark keys init), or remove lighthouse.address, lighthouse.events and coordinator.address "
     "from the configuration; then run seamark down and seamark up"
@@ -18,14 +21,14 @@ ADVICE = (
 
 
 class Access(NamedTuple):
-    """Who can connect to a suite's daemons, and a sentence that says what they can do."""
+    """Who can connect to a cluster's daemons, and a sentence that says what they can do."""
 
     reach: Reach
     sentence: str
 
 
 def suite_access(settings: Settings, user: str) -> Access:
-    """Who can do what through a suite with these settings; ``user`` is the name of its own user."""
+    """Returns who can access a cluster with these settings. ``user`` is the name of the cluster's owner."""
     if settings.security.group:
         members = f"{user} and the members of group {settings.security.group} can run programs, each as themselves"
         # The suite's daemons control the members' agents. root has that power anyway.
@@ -34,10 +37,10 @@ def suite_access(settings: Settings, user: str) -> Access:
     addresses = (settings.lighthouse.address, settings.lighthouse.events, settings.coordinator.address)
     tcp = [head for address in addresses if address.startswith("tcp://") for head in each_address(address)]
     if not tcp:
-        return Access("user", f"only {user} can run programs, as {user}: the suite's sockets are private")
+        return Access("user", f"only {user} can run programs, as {user}: the cluster's sockets are private")
     # The lighthouse starts no programs.
     controls = settings.coordinator.address.startswith("tcp://")
-    power = f"can run programs as {user}" if controls else "can disturb the suite's jobs"
+    power = f"can run programs as {user}" if controls else "can disturb the cluster's jobs"
     if settings.keys_directory is not None:
         return Access("keys", f"everyone with an operator's key or the daemons' key {power}")
     where = f"{', '.join(tcp)} without keys"

@@ -5,5 +5,5 @@
     report     report_output writes tables, JSON and CSV
     events, logs, manifest
 
-What the web page shows, too, is computed in ``seamarkd.views``.
+Data shared with the web page is computed in ``seamarkd.views``.
 """

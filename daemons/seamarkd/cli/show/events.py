@@ -47,9 +47,10 @@ NO_TIME = "---------- --:--:--.---"
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per event.")
 @config_option
 def events(job: str | None, follow: bool, since: float | None, as_json: bool, config: Path | None) -> int:
-    """Prints failures, recoveries and quorums of JOB, or of all jobs, with dates in the zone of this host.
+    """Prints failures, recoveries and quorums of JOB, or of all jobs, with dates in this host's time zone.
 
-    The lighthouse keeps the latest events of each job. Of earlier ones, the coordinator has the failures.
+    The lighthouse keeps the latest events of each job. For older events, only the failures are shown, which the
+    coordinator stores.
 
     \b
     Examples:
@@ -82,7 +83,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
 
 
 def _jobs(coordinator: DaemonClient, feed: EventFeed, job: str | None) -> dict[str, int | None]:
-    """The jobs to show, each with its number of incidents; None if the coordinator does not answer."""
+    """Maps each job to show to its incident count. The count is None if the coordinator does not respond."""
     try:
         answer = coordinator.ask(StatusRequest, CoordinatorStatus, STATUS_TIMEOUT)
     except UnreachableError:
@@ -100,7 +101,7 @@ def _jobs(coordinator: DaemonClient, feed: EventFeed, job: str | None) -> dict[s
 
 
 def _stored(coordinator: DaemonClient, job: str, incidents: int | None, config: Path | None) -> History:
-    """The incidents of a job from the coordinator, or from the database that it left."""
+    """Returns a job's incidents from the coordinator, or from its database if the coordinator is down."""
     try:
         if incidents is None:
             return history_of(Target(job), config)
@@ -134,17 +135,17 @@ def _identity(failure: Failure) -> tuple[str, str, int]:
 
 @dataclass(slots=True)
 class Printer:
-    """Prints what an EventReader returns. In JSON mode, sentences go to stderr.
+    """Prints the output of an EventReader. In JSON mode, notices such as those about missed events go to stderr.
 
-    ``offset`` is Unix time minus the lighthouse's clock; None if it is unknown. Events from before ``not_before``, by
-    that clock, are not printed.
+    ``offset`` is Unix time minus the lighthouse's clock, or None if unknown. Events earlier than ``not_before``, on the
+    lighthouse's clock, are skipped.
     """
 
     as_json: bool
     offset: float | None = None
     not_before: float | None = None
     _reached: dict[str, float] = field(default_factory=dict, init=False)
-    """By job: the time of its last event with a time. Events without one came after it."""
+    """The latest event timestamp of each job. Subsequent events without a timestamp are at least this recent."""
 
     def show(self, items: list[Event | str]) -> None:
         sentences: list[str] = []

@@ -1,4 +1,4 @@
-"""What has happened to a job, from its coordinator or from the database that the coordinator left."""
+"""Loads a job's history from its coordinator, or from the database if the coordinator is down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from seamarkd.views.failures import dates_of
 
 
 class Target(Struct, frozen=True):
-    """A job, or a rank, data set or shard of it."""
+    """The subject of ``seamark why``: a job, or one of its ranks, data sets or shards."""
 
     job: str
     rank: int | None = None
@@ -40,21 +40,21 @@ class History(Struct):
     incidents: list[Incident]
     decisions: list[ShardDecision]
     now: float
-    """The present time by the clock of the decisions."""
+    """The current time, on the clock that the timestamps in ``decisions`` use."""
     dates: dict[int, float] = {}
-    """By the number of the incident: its Unix time, if that is known."""
+    """Maps incident numbers to Unix times, where known."""
     notes: list[str] = []
-    """What the ranks have told the user."""
+    """The warnings that the ranks reported to the user."""
     has_failed: bool = False
     count: int = 0
-    """The number of all its incidents, also of those that are not kept or not asked for."""
+    """The job's total number of incidents, including those that were discarded or filtered out."""
 
     def __post_init__(self) -> None:
         self.count = self.incidents[-1].number if self.incidents else 0
 
 
 def history_of(target: Target, config: Path | None, copies: Path | None = None) -> History:
-    """The history of a standalone job, of a job of the suite, or of one in the directory ``copies``.
+    """The history of a standalone job, of a job of the cluster, or of one in the directory ``copies``.
 
     Raises:
         RefusedError: there is no such job.

@@ -1,6 +1,6 @@
 """``seamark manifest``: prints the state of a job's shards as JSON.
 
-The records come from the job's coordinator, or from the database that it left.
+The records come from the job's coordinator, or from its database if the coordinator is down.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PAGE = 5_000
 def manifest(job: str, dataset: str | None, copies: Path | None, config: Path | None) -> int:
     """Prints the state of JOB's shards as JSON.
 
-    Shards that were never leased are left out. JOB is a standalone job or a job of the suite, and may still be running.
+    Shards that were never leased are left out. JOB is a standalone or cluster job, and may still be running.
     A shard that is DONE has the number of its lease and the digest of its result. Don't use output that was written
     under another lease.
 

@@ -28,18 +28,18 @@ PHASES = {
     "state_ready": "transfer the state",
     "first_step": "do the first step",
 }
-"""By the moment at which a phase ends, in their order."""
+"""Maps the ``Stamps`` field that ends each restart phase to the phase's label, in chronological order."""
 PROCESS = 1
 INCIDENTS = 0
 """The track of the incidents, above those of the ranks."""
 SHORTEST = 1e-6
-"""Seconds. An event without a duration can't be the end of an arrow."""
+"""Minimum duration of a slice, in seconds. A flow arrow can't end at a zero-length event."""
 
 Event = dict[str, Any]
 
 
 def write_trace(path: Path, job: str, incidents: Sequence[Incident]) -> None:
-    """Writes the trace.
+    """Writes a job's incidents to ``path`` as a Perfetto trace.
 
     Raises:
         CommandError: the file can't be written.
@@ -51,7 +51,7 @@ def write_trace(path: Path, job: str, incidents: Sequence[Incident]) -> None:
 
 
 def trace(job: str, incidents: Iterable[Incident]) -> dict[str, Any]:
-    """The trace as JSON data. It begins with the first event."""
+    """Returns the trace as JSON-serializable data, with timestamps relative to the first event."""
     shown = [on_one_clock(incident) for incident in incidents]
     tracks = _tracks(shown)
     arrows = count(1)
@@ -81,7 +81,7 @@ def _end_before_next(events: Iterable[Event]) -> None:
 
 
 def _tracks(incidents: Iterable[Incident]) -> dict[str, int]:
-    """By member: the number of its track. A member keeps its track when its rank or its process changes."""
+    """Maps each member to its track number. A member keeps its track when its rank or process changes."""
     found = {member.member for incident in incidents for member in incident.members}
     found |= {failure.member for incident in incidents for failure in incident.failures}
     return {member: track for track, member in enumerate(sorted(found, key=_order), INCIDENTS + 1)}

@@ -1,6 +1,6 @@
 """``seamark report``: what the ranks did with their time, and what faults cost.
 
-The accounts come from the suite, or from this host's records if no suite runs.
+The accounts come from the cluster, or from this host's records if no cluster runs.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from seamarkd.views.text import date_and_time, printable, printable_json
 
 
 class SinceParam(click.ParamType[datetime]):
-    """A time before now, such as ``7d``, or a date."""
+    """A click parameter type for ``--since``: a duration before now, such as ``7d``, or a date."""
 
     name = "TIME"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> datetime:
-        """The time; raises click.BadParameter for anything else."""
+        """Parses a duration or date into a datetime. Raises click.BadParameter if it is invalid."""
         if isinstance(value, datetime):
             return value
         try:
@@ -48,7 +48,7 @@ class SinceParam(click.ParamType[datetime]):
 
 @click.command()
 @click.option("--since", type=SinceParam(), default="7d", show_default=True, help="12h, 7d, 4w, or a date.")
-@click.option("--by", type=click.Choice(["host", "job", "user", "cause"]), help="Add up the faults by this.")
+@click.option("--by", type=click.Choice(["host", "job", "user", "cause"]), help="Group the faults by this field.")
 @click.option("--json", "json_output", is_flag=True, help="Print all records as JSON.")
 @click.option("--csv", "csv_output", is_flag=True, help="Print the faults, or the sums of --by, as CSV.")
 @jobs_option
@@ -58,8 +58,8 @@ def report(
 ) -> int:
     """Shows what the ranks of all jobs did with their time, and what each fault cost.
 
-    Records are kept for a year, by day: the report begins with the midnight before --since. If no suite runs on this
-    host, it is about the standalone jobs here.
+    Records are kept for a year, by day: the report begins with the midnight before --since. If no cluster runs on this
+    host, the report covers this host's standalone jobs.
 
     \b
     Examples:
@@ -103,7 +103,9 @@ def _same_runs(accounts: Accounts) -> list[PastJob]:
 
 
 def accounts_of(settings: Settings, since: float) -> Accounts:
-    """The accounts of the suite. If it belongs on this host and does not run: its records, and the standalone jobs'.
+    """Returns the cluster's job times and fault costs.
+
+    If the cluster is local and not running, they are read from its database and from the standalone jobs.
 
     Raises:
         UnreachableError, RefusedError: the coordinator does not answer, or refuses.
@@ -116,8 +118,8 @@ def accounts_of(settings: Settings, since: float) -> Accounts:
 
 
 def from_this_host(state: Path, since: float) -> Accounts:
-    """The records of a suite that does not run, and the standalone jobs'. Warns of those that can't be read."""
-    found = Accounts(since, "no suite runs on this host: its records, and those of standalone jobs")
+    """Collects the records of a stopped local cluster and of standalone jobs. Warns about unreadable records."""
+    found = Accounts(since, "no cluster runs on this host: its records, and those of standalone jobs")
     for file in (state / "coordinator.db", *sorted(standalone_directory().glob("*/manifest.db"))):
         try:
             running = running_coordinator(file.parent)
@@ -128,12 +130,12 @@ def from_this_host(state: Path, since: float) -> Accounts:
                 found.add(stored_accounts(file, since))
         except (StateError, CommandError, RefusedError, OSError) as error:
             why = str(error).removeprefix(f"{file}: ")
-            click.echo(f"seamark: the report is without {printable(f'{file}: {why}')}", err=True)
+            click.echo(f"seamark: the report omits {printable(f'{file}: {why}')}", err=True)
     return found
 
 
 def from_coordinator(coordinator: DaemonClient, since: float) -> Accounts:
-    """All pages of the coordinator's answer."""
+    """Fetches all pages of job times and fault costs from the coordinator."""
     return Accounts.from_pages(
         lambda after: coordinator.ask(lambda number: ReportRequest(number, since, after), Report, ANSWER_TIMEOUT)
     )

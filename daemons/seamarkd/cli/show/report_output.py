@@ -23,11 +23,11 @@ from seamarkd.views.text import date_and_time, printable
 FAULTS_SHOWN = 20
 GROUPS_SHOWN = 50
 IN_HOURS_FROM = 36_000.0
-"""Rank-seconds of all jobs from which the report counts rank-hours."""
+"""Total rank-seconds at which the report switches its unit to rank-hours."""
 
 
 class _Amount:
-    """Writes all times of a report in the same unit, so that they can be added up."""
+    """Formats all times in a report in the same unit, so that readers can sum them."""
 
     def __init__(self, all_seconds: float) -> None:
         hours = all_seconds >= IN_HOURS_FROM
@@ -38,7 +38,7 @@ class _Amount:
 
 
 def as_tables(accounts: Accounts, by: By | None) -> Lines:
-    """The time by class, and the faults: each of the latest, or grouped."""
+    """Renders a table of time by category, followed by the latest faults or by the faults grouped by ``by``."""
     everything = total(accounts)
     amount = _Amount(max(everything.time, everything.rank_seconds))
     remark = [Text(accounts.source)] if accounts.source else []
@@ -57,7 +57,7 @@ def as_tables(accounts: Accounts, by: By | None) -> Lines:
 
 
 def _restarts(kind: str, records: list[FaultCost], amount: _Amount) -> list[Text | Table]:
-    """Their sum, and the latest ones."""
+    """Renders the total cost of the given restarts, and a table of the most recent ones."""
     if not records:
         return []
     sums = total(Accounts(0.0, faults=records))
@@ -119,7 +119,7 @@ def _steps(group: Group) -> str:
 
 
 def as_json(accounts: Accounts, by: By | None) -> str:
-    """Everything that is known, with the groups."""
+    """Returns all records and their totals as JSON, including per-group totals if ``by`` is given."""
     records = {
         "since": accounts.since,
         "total": _data(total(accounts)),
@@ -145,7 +145,7 @@ def _data(group: Group) -> dict[str, Any]:
 
 
 def as_csv(accounts: Accounts, by: By | None) -> str:
-    """A row for each fault, or for each group. All times are rank-seconds."""
+    """Returns CSV with one row per fault, or per group if ``by`` is given. Durations are in rank-seconds."""
     rows: list[Sequence[object]]
     if by is None:
         rows = [("time", "cause", "host", "job", "rank", "user", "rank_seconds", "steps", "count", "text")]
@@ -169,5 +169,5 @@ def as_csv(accounts: Accounts, by: By | None) -> str:
 
 
 def as_csv_text(value: str) -> str:
-    """A text that no spreadsheet takes for a formula."""
+    """Escapes a CSV cell so that spreadsheets do not interpret it as a formula."""
     return f"'{value}" if value.lstrip(" ")[:1] in tuple("=+-@\t\r\n") else value

@@ -1,4 +1,4 @@
-"""``seamark status``: the daemons, nodes, jobs and ranks of a suite."""
+"""``seamark status``: the daemons, nodes, jobs and ranks of a cluster."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
 REDRAW_INTERVAL = 1.0
 UNFOLDED = 100_000
-"""A width in characters that no row reaches."""
+"""A console width, in characters, large enough that no row wraps."""
 NOT_SAVED = (
-    "seamark: the settings of the running suite are not saved on this host, so commands for jobs don't find it: run "
-    "scripts/cluster-up.sh again, or seamark up --save with the suite's variables; the jobs continue"
+    "seamark: the settings of the running cluster are not saved on this host, so commands for jobs don't find it: run "
+    "scripts/cluster-up.sh again, or seamark up --save with the cluster's variables; the jobs continue"
 )
 CLOCK_FIELDS = frozenset(
     {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
@@ -51,12 +51,12 @@ CLOCK_FIELDS = frozenset(
 @click.option("--verbose", is_flag=True, help="Show all rows, and the daemons' epochs.")
 @config_option
 def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> int:
-    """Shows the daemons, nodes, jobs and ranks of a suite.
+    """Shows the daemons, nodes, jobs and ranks of a cluster.
 
-    If no suite runs on this host, it shows the standalone jobs. Each job has a line on what a fault would cost it now.
-    Its step is that of its training, or else the number of its calls of call.ping(). A node's faults are those of
-    its ranks and its own losses, today and on the six days before. A lost node is shown until it is back, or until
-    seamark forget removes it.
+    If no cluster runs on this host, it shows the standalone jobs. Each job has a line on what a fault would cost now.
+    A job's step is its training step if known, otherwise the number of call.ping() calls. A node's fault count
+    includes failures of its ranks and losses of the node itself, today and on the previous six days.
+    A lost node is shown until it is back, or until seamark forget removes it.
 
     \b
     Examples:
@@ -92,10 +92,11 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
 
 
 def _of_running_suite(settings: Settings) -> Settings:
-    """The settings of the daemons that run here, if no address is configured and they belong to a cluster.
+    """Returns the settings of the running daemons if no address is configured and they use a network address.
 
-    ``cluster-up.sh`` of release 0.1.0 saved no settings: it gave them only to the daemons, as variables. ``load`` never
-    takes an address on the network from there, because a job would be sent to it. Asking for the status does no harm.
+    Otherwise returns ``settings``. In release 0.1.0, ``cluster-up.sh`` saved no settings and only passed them to the
+    daemons as environment variables. ``load`` never adopts a network address from there, because jobs would be
+    submitted to it. A status query is harmless.
     """
     address = settings.coordinator.address
     if not address.startswith("ipc://") or accepts_connections(address):
@@ -114,13 +115,13 @@ def _of_running_suite(settings: Settings) -> Settings:
 
 
 def unfolded(console: Console, report: Group) -> str:
-    """The report with one line for each row, for a pipe and for ssh without a terminal, whose width is not known."""
+    """Renders the report without line wrapping, for output of unknown width: a pipe, or ssh without a terminal."""
     lines = console.render_lines(report, console.options.update(width=UNFOLDED), pad=False)
     return "\n".join("".join(segment.text for segment in line).rstrip() for line in lines)
 
 
 def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> Report:
-    """The report for the configured suite, or for the standalone jobs if no suite runs on this host."""
+    """The report for the configured cluster, or for the standalone jobs if no cluster runs on this host."""
     if isinstance(coordinator, str) and isinstance(lighthouse, str) and _not_started(settings):
         addresses = {
             path.parent.name: running_coordinator(path.parent)
@@ -137,7 +138,7 @@ def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighth
 
 
 def _not_started(settings: Settings) -> bool:
-    """Whether the suite belongs on this host, and no supervisord runs for it."""
+    """Whether the cluster is configured to run on this host, but its supervisord is not running."""
     if not all(map(on_loopback, map(connectable, (settings.coordinator.address, settings.lighthouse.address)))):
         return False
     try:

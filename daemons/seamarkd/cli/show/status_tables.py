@@ -33,14 +33,14 @@ from seamarkd.views.status import (
 from seamarkd.views.text import date_and_time, duration, printable, step_text
 
 ROWS_SHOWN = 50
-"""Without --verbose: nodes, jobs, and ranks of all jobs together."""
+"""Maximum number of rows without --verbose: for nodes, for jobs, and for the ranks of all jobs combined."""
 JOBS_WITH_RANKS = 10
-"""Without --verbose: jobs whose ranks are shown."""
+"""Maximum number of jobs whose ranks are shown without --verbose."""
 SENTENCE_SHOWN = 1_000
-"""Characters of a job's sentence in the table; --json has all of it."""
+"""Maximum length of a job's status message in the table. --json has the full text."""
 
 LIVE_WIDTH = 24
-"""Characters of a column of the live view. The last column takes what is left of the line."""
+"""Maximum column width in the live view, in characters. The last column takes the rest of the line."""
 LIVE_PROBLEMS = 4
 LIVE_NODES = ("node", "slots used", "last beat", "state")
 LIVE_JOBS = ("job", "user", "submitted", "state", "ranks", "restarts", "step")
@@ -48,7 +48,7 @@ LIVE_RANKS = ("job", "rank", "node", "pid", "state", "step")
 
 
 class Row(NamedTuple):
-    """The cells of a row by the titles of their columns. A ``bad`` row is red."""
+    """A table row, with its cells keyed by column title. A ``bad`` row is shown in red."""
 
     cells: dict[str, str]
     bad: bool = False
@@ -91,7 +91,7 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
 
 
 def _protection(jobs: list[JobRow], limit: int) -> list[Table | Text]:
-    """A line for each job that has ranks, beginning with those that need a look."""
+    """Renders each active job's snapshot and checkpoint status. If truncated, jobs with warnings come first."""
     lines = ((row, describe_protection(row.status)) for row in jobs)
     found = [
         Row({"job": row.status.job, "what is safe": line}, bool(warnings(row.status))) for row, line in lines if line
@@ -100,7 +100,7 @@ def _protection(jobs: list[JobRow], limit: int) -> list[Table | Text]:
 
 
 def _ranks_of_jobs(report: Report, *, verbose: bool) -> list[Table | Text]:
-    """The ranks of each job, beginning with the jobs that lack one."""
+    """Renders a table of ranks for each job, starting with the jobs that are missing a rank."""
     parts: list[Table | Text] = []
     jobs = sorted(report.members, key=lambda job: not any(row.bad for row in report.members[job]))
     shown = jobs if verbose else jobs[:JOBS_WITH_RANKS]
@@ -146,7 +146,7 @@ def _worst_first(rows: Iterable[Row]) -> list[Row]:
 
 
 def draw_live(report: Report, faults: Sequence[Fault], *, clock: str, height: int) -> Group:
-    """The view at a time of day, for a terminal with so many lines."""
+    """Renders the ``--watch`` view for a terminal with ``height`` lines. ``clock`` is the time in the header."""
     # On a host without a suite, the standalone jobs share the tables.
     reports = [standalone.report for standalone in report.standalone.values()] or [report]
     daemons = " · ".join(f"{row.role} {row.state}" for row in report.daemons)
@@ -173,7 +173,7 @@ def draw_live(report: Report, faults: Sequence[Fault], *, clock: str, height: in
 
 
 def share(wanted: Sequence[int], room: int) -> list[int]:
-    """How many lines each section gets: all that it wants, or an equal part of what the smaller ones leave."""
+    """Distributes ``room`` lines among sections. Each gets what it wants, up to an equal share of the remainder."""
     given = [0] * len(wanted)
     left = max(0, room)
     for place, at in enumerate(sorted(range(len(wanted)), key=lambda at: wanted[at])):
@@ -192,7 +192,7 @@ def _job_lines(rows: list[Row]) -> list[Text]:
 
 
 def _lines(titles: Sequence[str], rows: list[Row]) -> list[Text]:
-    """A line with the titles of these columns, and one for each row. Bad rows have a mark that needs no colour."""
+    """Renders a header line and one line per row. Bad rows are marked with ``!``, which is visible without colour."""
     if not rows:
         return []
     table = [titles, *([printable(row.cells[title]) for title in titles] for row in rows)]
@@ -258,7 +258,7 @@ def _job(row: JobRow) -> Row:
 
 
 def _live_job(row: JobRow) -> Row:
-    """A job that simply runs has room for what is safe."""
+    """Returns a job's row in the live view. A normally running job shows its snapshot and checkpoint status."""
     cells, bad = _job(row)
     line = describe_protection(row.status) if row.sentence == RUNS else ""
     return Row(cells | {"details": line or cells["details"]}, bad)

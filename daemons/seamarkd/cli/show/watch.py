@@ -1,4 +1,4 @@
-"""What the daemons push while ``seamark status --watch`` runs: events of the lighthouse, and changes of jobs."""
+"""Receives lighthouse events and job updates for ``seamark status --watch``."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from seamarkd.views.failures import describe_event
 
 FAULTS_KEPT = 50
 JOBS_FOLLOWED = 50
-"""Jobs whose changes are pushed. Changes of other jobs appear with the next regular request for the status."""
+"""Maximum number of jobs to subscribe to. Changes to other jobs appear with the next status poll."""
 FOLLOW_AGAIN = 5.0
 """Seconds until a subscription to a job is renewed. The coordinator ends it after ten."""
 MIN_INTERVAL = 0.1
-"""Seconds between two requests for the status, however much is pushed."""
+"""Minimum number of seconds between two status requests, regardless of how many updates arrive."""
 
 
 class Watcher:
@@ -39,7 +39,7 @@ class Watcher:
         self._states: dict[str, tuple[object, ...]] = {}
         self._follow_at = 0.0
         self.faults: list[Fault] = []
-        """The latest first."""
+        """The most recent faults, newest first."""
 
     def __enter__(self) -> Self:
         return self
@@ -66,7 +66,7 @@ class Watcher:
                 self._coordinator.send(partial(FollowJob, job=job))
 
     def wait(self, seconds: float) -> None:
-        """Returns after so many seconds, or as soon as something has changed."""
+        """Blocks for up to ``seconds``, returning early if a job changes or an event arrives."""
         began = time.monotonic()
         while (left := began + seconds - time.monotonic()) > 0:
             changed = self._has_changed(self._coordinator.receive(left, self._feed.socket))
@@ -77,7 +77,7 @@ class Watcher:
                 return
 
     def _has_changed(self, message: object) -> bool:
-        """Whether a job has another state. The coordinator also pushes each step."""
+        """Whether ``message`` changes a job's state. Updates that only advance the step do not count."""
         if not isinstance(message, JobStatus):
             return False
         state = (message.state, message.iteration, message.alive, message.sentence)

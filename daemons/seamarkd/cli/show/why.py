@@ -1,6 +1,6 @@
 """``seamark why``: what failed in a job, how long each restart took, and how its shards were retried.
 
-The records come from the job's coordinator, or from the database that it left.
+The records come from the job's coordinator, or from its database if the coordinator is down.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from seamarkd.views.text import printable_json
 
 
 class TargetParam(click.ParamType[Target]):
-    """``JOB``, ``JOB/RANK``, ``JOB/DATASET`` or ``JOB/DATASET/SHARD``."""
+    """A click parameter type for ``JOB``, ``JOB/RANK``, ``JOB/DATASET`` or ``JOB/DATASET/SHARD``."""
 
     name = "JOB[/RANK | /DATASET[/SHARD]]"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Target:
-        """The target; raises click.BadParameter for anything else."""
+        """Parses the argument into a Target. Raises click.BadParameter if it is invalid."""
         if isinstance(value, Target):
             return value
         job, *rest = str(value).split("/")
@@ -74,8 +74,8 @@ def why(
 ) -> int:
     """Shows why a job was restarted, and what each restart cost.
 
-    It also shows how failed shards were retried, and the notes of the ranks with their whole lists. The job may still
-    be running. Without an argument, it is the standalone job that was started last.
+    It also shows how failed shards were retried, and the full text of the ranks' warnings. The job may still
+    be running. The default is the most recently started standalone job.
 
     \b
     Examples:
@@ -95,7 +95,7 @@ def why(
         job = latest_in(copies) if copies is not None else _latest_job(home)
         if not job:
             raise click.UsageError(
-                f"which JOB? There is no standalone job in {home}; seamark status lists the jobs of the suite"
+                f"which JOB? There is no standalone job in {home}; seamark status lists the jobs of the cluster"
             )
         target = Target(job)
     try:
@@ -150,7 +150,7 @@ def _print_json(records: dict[str, object]) -> None:
 
 
 def _outcome(incident: Incident, history: History) -> dict[str, object]:
-    """What the text derives from an incident, with the names and values of ``seamark report --json``."""
+    """Returns an incident's derived values for JSON output, with the same fields as ``seamark report --json``."""
     return {
         "number": incident.number,
         "at": history.dates.get(incident.number, -1.0),

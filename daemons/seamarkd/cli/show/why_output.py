@@ -52,7 +52,7 @@ def show_decisions(console: Console, target: Target, decisions: list[ShardDecisi
 
 
 def show_notes(console: Console, notes: list[str]) -> None:
-    """Prints what the ranks have told the user, with the lists that the terminal has cut short."""
+    """Prints the ranks' warnings in full, including lists that were truncated in the job's terminal output."""
     if notes:
         console.print()
     for note in notes:

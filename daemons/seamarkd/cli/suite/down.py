@@ -28,7 +28,7 @@ from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
 
 @click.command()
 @click.option("--keep-jobs", is_flag=True, help="Do not end the jobs: they save, and continue after seamark up.")
-@click.option("--no-save", is_flag=True, help="End the jobs without writing their newest snapshots to the disk.")
+@click.option("--no-save", is_flag=True, help="End the jobs without saving their latest snapshots as checkpoints.")
 @click.option("--forget", "forgets", is_flag=True, help="Also remove what seamark up --save and --boot have written.")
 @config_option
 def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> int:
@@ -81,7 +81,7 @@ def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> Non
     """Ends all running jobs, and waits for them.
 
     Raises:
-        CommandError: the coordinator runs but can't be asked. Without it, its jobs would run on.
+        CommandError: the coordinator runs but can't be queried. Stopping it would leave its jobs running.
     """
     try:
         _stop_all(_settings_of(coordinator) or settings, no_save=no_save)
@@ -97,7 +97,10 @@ def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> Non
 
 
 def _settings_of(coordinator: Program) -> Settings | None:
-    """The settings of the running coordinator. The file may have changed, or ``cluster-up.sh`` set them."""
+    """Returns the running coordinator's settings, or None if they can't be read.
+
+    They can differ from this command's, because the file may have changed or ``cluster-up.sh`` may have set them.
+    """
     try:
         environ = psutil.Process(coordinator.pid).environ()
         settings = load(None, environ, {})
@@ -113,7 +116,7 @@ def _stop_all(settings: Settings, *, no_save: bool) -> None:
     with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
 
         def running() -> list[str]:
-            """The jobs that this user may end: in a shared suite, a guest's own."""
+            """The jobs that this user may end: in a shared cluster, a guest's own."""
             known = coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
             mine = (job for job in known.jobs if settings.guest in ("", known.users.get(job.job)))
             return [job.job for job in mine if job.state not in ENDED]

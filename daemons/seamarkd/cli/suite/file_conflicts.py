@@ -19,7 +19,7 @@ PROGRAMS = re.compile(
     rb"programs/(lighthouse|coordinator|agent|web)\.conf|(: '|success: )(lighthouse|coordinator|agent-\d+|web)"
 )
 ROTATED = 5
-"""supervisord renames a full log to NAME.1, NAME.1 to NAME.2 and so on, and removes the last one."""
+"""Number of rotated logs. supervisord renames a full log to NAME.1, NAME.1 to NAME.2, and deletes the oldest."""
 
 
 def foreign_files(run: Path, logs: Path, programs: Iterable[str]) -> list[Path]:

@@ -1,4 +1,4 @@
-"""What ``seamark up --save --boot`` leaves on a host, and ``seamark down --forget`` removes: settings and a unit.
+"""Installs a host's settings file and systemd unit (``up --save --boot``), and removes them (``down --forget``).
 
 The settings are saved where all commands of the user find them.
 """
@@ -26,7 +26,7 @@ from seamarkd.remote.errors import CommandError
 def installed(values: Mapping[str, object] | None, boot: bool | None) -> Iterator[BootService | None]:
     """Saves the settings and installs the unit; yields the service that starts the daemons at boot, if there is one.
 
-    If the block fails, this host has its former settings again.
+    If the block fails, the previous settings are restored.
 
     Args:
         values: the settings to save, by key; None saves nothing.
@@ -100,7 +100,7 @@ def save(path: Path, values: Mapping[str, object]) -> str:
 
 
 def advice(path: Path, values: Mapping[str, object], there: Mapping[str, object]) -> str:
-    """What to write into a file that stays as it is; ``there`` are its present values."""
+    """Tells the user which settings to add to a file that Seamark won't overwrite. ``there`` is its content."""
     missing = {key: value for key, value in values.items() if there.get(key) != value}
     if not missing:
         return f"settings: {path}"

@@ -1,4 +1,4 @@
-"""``seamark leave``: ends the daemons of this host without its workers, so that it can follow another head."""
+"""``seamark leave``: stops this host's daemons but not its workers, so that the host can join another head."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ END_TIMEOUT = 20.0
 
 @click.command()
 @click.option(
-    "--for", "head", metavar="ADDRESS", help="The next coordinator. If the daemons run for it, nothing changes."
+    "--for",
+    "head",
+    metavar="ADDRESS",
+    help="The new coordinator's address. If the daemons already use it, nothing changes.",
 )
 @config_option
 def leave(head: str | None, config: Path | None) -> int:
-    """Ends the daemons of this host. Its workers live on, and the next seamark up takes them over.
+    """Stops the daemons of this host. Its workers keep running, and the next seamark up takes them over.
 
-    So a host can follow another head. Run it on all hosts at the same time, as scripts/cluster-up.sh does: otherwise
-    the former head restarts the jobs of hosts that it misses.
+    Use this to move a host to another head. Run it on all hosts at the same time, as scripts/cluster-up.sh does.
+    Otherwise the former head considers the departed hosts lost and restarts their jobs.
 
     \b
     Example:
@@ -47,7 +50,7 @@ def leave(head: str | None, config: Path | None) -> int:
         if former == head:
             return 0
         if head and former.startswith("ipc://"):
-            raise CommandError("a suite of this host alone runs here: end it and its jobs with seamark down")
+            raise CommandError("a single-host cluster runs here: end it and its jobs with seamark down")
         if all(program.group != "coordinator" for program in programs):
             _wait_for_end(former)
         _end_daemons(supervisor)
@@ -55,7 +58,7 @@ def leave(head: str | None, config: Path | None) -> int:
             names = [lasting_name(address, running.run_directory) for address in (former, head)]
             for instance in range(sum(program.group == "agent" for program in programs)):
                 keep_for(running.state_directory, running.node_of(instance), *names)
-        click.echo(f"left the head at {former}; the workers live on")
+        click.echo(f"left the head at {former}; the workers keep running")
     return 0
 
 
@@ -66,7 +69,7 @@ def _wait_for_end(coordinator: str) -> None:
 
 
 def _end_daemons(supervisor: Supervisor) -> None:
-    """Raises CommandError if a daemon does not end."""
+    """Stops supervisord and the daemons, leaving the workers running. Raises CommandError if a daemon stays alive."""
     supervisord = psutil.Process(supervisor.pid())
     daemons = supervisord.children()
     # When supervisord dies, the daemons exit as for a restart and the workers go on. An orderly shutdown would end
@@ -77,5 +80,5 @@ def _end_daemons(supervisor: Supervisor) -> None:
         time.sleep(POLL)
     if left:
         raise CommandError(
-            f"daemons do not end: {', '.join(f'{process.name()}, pid {process.pid}' for process in left)}"
+            f"these daemons did not exit: {', '.join(f'{process.name()}, pid {process.pid}' for process in left)}"
         )

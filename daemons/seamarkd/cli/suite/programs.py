@@ -1,4 +1,4 @@
-"""What ``seamark up``, ``down`` and ``restart`` share: the daemons of this host as programs of supervisord."""
+"""Helpers shared by ``seamark up``, ``down`` and ``restart`` for managing the daemons under supervisord."""
 
 from __future__ import annotations
 
@@ -21,14 +21,17 @@ from seamarkd.remote.errors import CommandError
 
 POLL = 0.05
 DOWN_TIMEOUT = 210.0
-"""supervisord stops agents, coordinator and lighthouse one after the other, in up to 80, 80 and 40 s (stopwaitsecs)."""
+"""Seconds to wait for supervisord to shut down.
+
+It stops the agents, the coordinator and the lighthouse in sequence, in up to 80, 80 and 40 s (``stopwaitsecs``).
+"""
 LOCK_TIMEOUT = 30.0
 """Seconds that a command waits for another one that starts or stops daemons."""
 LOG_LINES = 10
 
 
 def settings_of_running(config: Path | None) -> Settings:
-    """The settings for a suite that runs. It may have been started with ``up --insecure``, so that is accepted."""
+    """Loads the settings for a running cluster. Allows insecure addresses, since it may use ``up --insecure``."""
     return load(config, os.environ, {"security.insecure": True})
 
 
@@ -36,7 +39,7 @@ def running_settings(supervisor: Supervisor) -> Settings:
     """The settings that the daemons of this supervisord read. Its environment may differ from this command's.
 
     Raises:
-        NotRunningError: there are none.
+        NotRunningError: supervisord is not running, or its settings are invalid.
     """
     try:
         environ = psutil.Process(supervisor.pid()).environ()
@@ -55,9 +58,9 @@ def conf_directory() -> Path:
 
 @contextlib.contextmanager
 def locked_run_directory(settings: Settings) -> Iterator[Path]:
-    """The run directory, with a lock against another ``up``, ``down`` or ``restart`` at the same time.
+    """Yields the run directory while holding a lock that excludes a concurrent ``up``, ``down`` or ``restart``.
 
-    It waits for the other command: at boot, systemd runs ``seamark up``, as often as that fails.
+    Waits for the lock, because at boot systemd retries ``seamark up`` until it succeeds.
 
     Raises:
         CommandError: a directory can't be used, or another command keeps the lock.
@@ -87,7 +90,7 @@ def _lock(file: int) -> bool:
 
 
 def failure_of(program: Program, timeout: float) -> CommandError:
-    """Why a program does not run, with the end of its log; ``timeout`` is how many seconds it had."""
+    """Returns an error that explains why a program did not start within ``timeout`` seconds, with its log tail."""
     code = CONFIGURATION if program.state == "EXITED" and program.exitstatus == CONFIGURATION else FAILED
     if program.state == "EXITED":
         what = f"exited with code {program.exitstatus}"

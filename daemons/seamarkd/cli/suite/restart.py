@@ -37,7 +37,7 @@ def restart(role: str, config: Path | None) -> int:
             programs = [program for program in supervisor.programs() if program.group == role]
             if not programs and settings.guest:
                 owner = user_name(owner_of(settings.coordinator.address))
-                raise CommandError(f"only {owner} can restart the {role} of the shared suite")
+                raise CommandError(f"only {owner} can restart the {role} of the shared cluster")
             if not programs:
                 raise CommandError(f"this host runs no {role}")
             # The new daemon gets supervisord's environment, which may name other addresses than this command's.

@@ -26,11 +26,11 @@ from seamarkd.runtime.postgres import psycopg_or_advice
 @click.argument("file", type=click.Path(path_type=Path))
 @config_option
 def restore(file: Path, config: Path | None) -> int:
-    """Makes this host the head of a suite whose head is lost.
+    """Makes this host the head of a cluster whose head is lost.
 
     FILE is a copy of the coordinator's database, from the directory coordinator.copies. After the next seamark up, the
-    coordinator asks the nodes which jobs run, and goes on with them. With coordinator.database, FILE may also be the
-    coordinator.db of a suite that moves to PostgreSQL.
+    coordinator asks the nodes which jobs run, and takes them over. With coordinator.database, FILE may also be the
+    coordinator.db of a cluster that moves to PostgreSQL.
 
     \b
     Example:
@@ -39,12 +39,12 @@ def restore(file: Path, config: Path | None) -> int:
     \b
     Exit codes:
       0    the copy is in place; the next steps are printed
-      1    a coordinator or lighthouse of this suite still runs
+      1    a coordinator or lighthouse of this cluster still runs
       78   the file can't be used, or this host has jobs already
     """
     settings = settings_of_running(config)
     if settings.guest:
-        raise CommandError("only the user of a shared suite can restore it", CONFIGURATION)
+        raise CommandError("only the user of a shared cluster can restore it", CONFIGURATION)
     with locked_run_directory(settings):
         agent_runs = _refuse_running_head(settings)
         try:
@@ -54,7 +54,7 @@ def restore(file: Path, config: Path | None) -> int:
             raise CommandError(why, CONFIGURATION) from None
     click.echo(f"jobs in the copy: {found.jobs}; not ended: {listed(found.living) or 'none'}")
     for problem in found.old_shards:
-        click.echo(f"seamark: {problem}. Shards that were done since the copy are done again", err=True)
+        click.echo(f"seamark: {problem}. Shards completed after the copy will be processed again", err=True)
     if why := leave_note(file):
         click.echo(f"seamark: {why}. The old head may start its jobs a second time: keep it off", err=True)
     address = settings.coordinator.address
@@ -62,7 +62,11 @@ def restore(file: Path, config: Path | None) -> int:
     # A host that was a node of the suite has been told to start only an agent.
     starts_head = {"lighthouse", "coordinator"} <= set(settings.suite.roles or USUAL_ROLES)
     steps = [
-        *(["seamark leave    (the agent has to start again, with the head; its ranks go on)"] if agent_runs else []),
+        *(
+            ["seamark leave    (the agent has to start again, with the head; its ranks keep running)"]
+            if agent_runs
+            else []
+        ),
         *([f"make sure that {address} leads the agents on other hosts here"] if has_one_head else []),
         "seamark up" if starts_head else f"seamark up --roles {','.join(USUAL_ROLES)} --save",
         "seamark status    (after a minute it shows what became of each job)",
@@ -70,7 +74,7 @@ def restore(file: Path, config: Path | None) -> int:
     click.echo("\n".join(["next steps:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1))]))
     if has_one_head:
         click.echo(
-            f"If scripts/cluster-up.sh started the suite, it does steps 1 to {len(steps) - 1}: write this host into "
+            f"If scripts/cluster-up.sh started the cluster, it does steps 1 to {len(steps) - 1}: write this host into "
             "the first\nline of HOSTFILE, remove the lost head there, and run the script again."
         )
     return 0
@@ -86,7 +90,7 @@ def _restore(file: Path, settings: Settings) -> Restored:
 
 
 def _refuse_running_head(settings: Settings) -> bool:
-    """Makes sure that the suite has no head any more. Returns whether an agent runs here.
+    """Makes sure that the cluster has no head any more. Returns whether an agent runs here.
 
     Raises:
         CommandError: a coordinator or lighthouse runs.
@@ -104,6 +108,6 @@ def _refuse_running_head(settings: Settings) -> bool:
         if accepts_connections(address):
             raise CommandError(
                 f"a {role} answers at {address}: two heads would disturb each other. End it first: seamark leave "
-                "on its host; all ranks go on"
+                "on its host; all ranks keep running"
             )
     return bool(programs)

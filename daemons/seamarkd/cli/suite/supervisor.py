@@ -21,18 +21,18 @@ from seamarkd.config.settings import Settings
 from seamarkd.remote.errors import CommandError
 
 SOCKET = "supervisor.sock"
-"""In the run directory, as in conf/supervisord.conf."""
+"""Name of supervisord's socket in the run directory. Must match conf/supervisord.conf."""
 END_POLL = 0.01
 FINAL_EXIT_CODES = (78, 143)
-"""``exitcodes`` in conf/programs/: after any other exit code, supervisord starts the program again."""
+"""Exit codes after which supervisord does not restart a program. Must match ``exitcodes`` in conf/programs/."""
 
 
 class NotRunningError(CommandError):
-    """No supervisord of this suite runs."""
+    """No supervisord of this cluster runs."""
 
 
 class SocketRemovedError(NotRunningError):
-    """supervisord runs, but the request needs its socket."""
+    """supervisord is running, but the request needs its socket, which was deleted."""
 
 
 class SupervisorRefusedError(CommandError):
@@ -65,7 +65,7 @@ class Program(msgspec.Struct, frozen=True, rename={"state": "statename", "log": 
 
 
 class Supervisor:
-    """The supervisord with its socket in a run directory. Each method raises NotRunningError if there is no answer."""
+    """A client for the supervisord of a run directory. Methods raise NotRunningError if it does not respond."""
 
     def __init__(self, run: Path) -> None:
         self._transport = SupervisorTransport(None, None, f"unix://{run / SOCKET}")
@@ -90,7 +90,7 @@ class Supervisor:
         return int(self._call("getPID"))
 
     def programs(self) -> list[Program]:
-        """All its programs, in their start order."""
+        """Returns all programs that supervisord manages, in start order."""
         return msgspec.convert(self._call("getAllProcessInfo"), list[Program])
 
     def start(self, program: Program) -> None:
@@ -110,7 +110,7 @@ class Supervisor:
         self._call("shutdown")
 
     def shut_down_and_wait(self, timeout: float) -> int:
-        """As ``shut_down``, but waits; returns supervisord's process id.
+        """Shuts down supervisord and its programs, waits until it exits, and returns its process id.
 
         Raises:
             CommandError: it still runs after ``timeout`` seconds.
@@ -169,7 +169,7 @@ class SupervisorProcess(Supervisor):
 
 
 def supervisor_of(settings: Settings) -> Supervisor:
-    """The supervisord of the configured suite, even if its socket was removed."""
+    """The supervisord of the configured cluster, even if its socket was removed."""
     run = settings.run_directory
     at_socket = Supervisor(run)
     try:
@@ -192,7 +192,7 @@ def _at(run: Path, process: psutil.Process) -> Supervisor:
 
 
 def runs(process: psutil.Process) -> bool:
-    """Whether a process has not ended. In a container, the first process may never reap it."""
+    """Whether a process is alive. Zombies count as dead, because PID 1 of a container may never reap them."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -21,13 +21,13 @@ from seamarkd.remote.errors import CommandError
 
 UNIT = "seamark.service"
 RUNS = Path("/run/systemd/system")
-"""Exists if systemd runs: sd_booted(3)."""
+"""A directory that exists only if systemd is running. See sd_booted(3)."""
 LINGER = Path("/var/lib/systemd/linger")
-"""Has a file for each user whose services run without a login."""
+"""The directory with one file per user whose services may run without a login session."""
 
 
 class BootService:
-    """The service of this user, which may not exist.
+    """The systemd service that starts this user's daemons at boot. It may not be installed yet.
 
     Args:
         home: the user's home directory.
@@ -48,7 +48,7 @@ class BootService:
     def install(self, command: Path, settings: Path) -> list[str]:
         """Makes systemd start the daemons at boot; returns what the user should know."""
         if not _systemd_runs():
-            return ["this host has no systemd, so it will not rejoin the suite after a reboot"]
+            return ["this host has no systemd, so it will not rejoin the cluster after a reboot"]
         was_installed = self.installed
         template = (conf_directory() / "systemd" / UNIT).read_text()
         text = unit_text(template, command, settings, os.environ, system=self.is_system)
@@ -60,12 +60,12 @@ class BootService:
         except (OSError, CommandError) as error:
             if not was_installed:
                 remove(self.unit)  # An older unit stays: another host with this home directory may need it.
-            return [f"this host will not rejoin the suite after a reboot: {error}"]
+            return [f"this host will not rejoin the cluster after a reboot: {error}"]
         if self._runs_without_login():
             return [f"starts at boot: {self.unit}"]
         return [
             f"installed: {self.unit}",
-            "this host will not rejoin the suite after a reboot before you run this on it: "
+            "this host will not rejoin the cluster after a reboot until you run this on it: "
             f"loginctl enable-linger {_user_name()}",
         ]
 
@@ -73,10 +73,10 @@ class BootService:
         """Starts the daemons as part of the service, or makes them follow changed settings.
 
         Returns:
-            False if the service can't have them: it does not exist, or would end with this login.
+            False if the service can't run the daemons: it does not exist, or would end with this login.
 
         Raises:
-            CommandError: they do not start; with the end of the service's log.
+            CommandError: the daemons do not start; the message includes the end of the service's log.
         """
         if not (_systemd_runs() and self.installed and self._runs_without_login()):
             return False
@@ -131,14 +131,14 @@ VARIABLES = (
     *AMD_VARIABLES,
     ORDER_VARIABLE,
 )
-"""The unit gets these from the login, because the daemons find their directories, programs and GPUs by them."""
+"""Environment variables copied into the unit. The daemons need them to find their directories, programs and GPUs."""
 
 
 def unit_text(template: str, command: Path, settings: Path, environ: Mapping[str, str], *, system: bool) -> str:
-    """The unit.
+    """Returns the contents of the systemd unit file.
 
     Args:
-        template: its text, with the names of what is missing between two @.
+        template: the unit's text, with ``@NAME@`` placeholders.
         command: the path of ``seamark``.
         settings: this host's settings file. Several hosts may share a user's unit; %H is the host's name in it.
         environ: the environment of a login.

@@ -64,8 +64,10 @@ HEAD_TIMEOUT = 10.0
 SUPERVISORD_TIMEOUT = 10.0
 """Seconds for supervisord to read its configuration and become a daemon."""
 STABLE_AFTER = 1.0
-"""A program has started when its process id has not changed for so many seconds. With startsecs=0, supervisord calls it
-RUNNING before its first instruction."""
+"""Seconds for which a program's process id must stay the same before the program counts as started.
+
+With ``startsecs=0``, supervisord reports RUNNING before the program has executed anything.
+"""
 MAX_RESTARTS = 2
 """A program that supervisord restarts more often while ``up`` waits is reported as failed."""
 
@@ -183,8 +185,8 @@ def _start(
 
     Args:
         settings, roles, agents: what to start.
-        environment: supervisord's.
-        by_systemd: systemd has just started them.
+        environment: the environment variables for supervisord.
+        by_systemd: systemd has just started the daemons.
     """
     addresses = addresses_of(settings)
     with locked_run_directory(settings) as run:
@@ -240,7 +242,7 @@ def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> 
         if time.monotonic() > deadline:
             reasons = [check.text for check in database(settings) if check.level == "problem"]
             reason = next(iter(reasons), status if isinstance(status, str) else "see seamark status")
-            click.echo(f"seamark: this head can't lead yet, and goes on trying: {reason}", err=True)
+            click.echo(f"seamark: this head can't lead yet, and keeps trying: {reason}", err=True)
             return
         time.sleep(POLL)
 
@@ -268,10 +270,10 @@ def _undo_if_refused(settings: Settings, started: list[Program] | None) -> None:
 def _wait_for_agents(
     settings: Settings, agents: int, *, has_head: bool, check: Callable[[], None] = lambda: None
 ) -> None:
-    """Waits until the coordinator knows the agents: commands that follow can use or drain all of them.
+    """Waits until this host's agents have registered with the coordinator, so later commands can use or drain them.
 
-    A coordinator on another host may be started later, so nothing waits for its first answer. ``check`` raises an error
-    if an agent will not come.
+    Does not wait for a remote coordinator that is unreachable, because it may be started later. ``check`` is called
+    while waiting, and raises if an agent has failed permanently.
     """
     try:
         key = settings.key_for_questions()
@@ -294,21 +296,24 @@ def _wait_for_agents(
 
 
 def _is_here(node: NodeStatus) -> bool:
-    """Another host may have the node's name. A coordinator of an earlier release names no hosts."""
+    """Whether a registered node is on this host, rather than on another host that uses the same node name.
+
+    Returns True if the host is unknown, as with a coordinator of an earlier release.
+    """
     return not node.host or on_this_host(f"tcp://{bracketed(node.host)}:1")
 
 
 def _check_shared_suite(settings: Settings, agents: int) -> None:
-    """Raises CommandError if this user's agent can't join the shared suite."""
+    """Raises CommandError if this user's agent can't join the shared cluster."""
     if agents > 1:
-        raise CommandError(f"--agents {agents}: in a shared suite each user has one agent", CONFIGURATION)
+        raise CommandError(f"--agents {agents}: in a shared cluster each user has one agent", CONFIGURATION)
     address = settings.lighthouse.address
     if why := no_permission(address):
         raise CommandError(f"{address}: {why}", CONFIGURATION)
     if not accepts_connections(address):
         owner = user_name(owner_of(address))
         raise CommandError(
-            f"the shared suite at {address} does not run: {owner} starts it with seamark up", UNREACHABLE
+            f"the shared cluster at {address} does not run: {owner} starts it with seamark up", UNREACHABLE
         )
 
 
@@ -337,7 +342,7 @@ def _check_unused(settings: Settings, roles: tuple[str, ...], agents: int, run: 
         except ValueError as error:
             raise CommandError(f"{error}, or start only an agent here: --roles agent", CONFIGURATION) from None
         if accepts_connections(own):
-            other_head = "; if it is the new head of this suite, start only an agent here: --roles agent"
+            other_head = "; if it is the new head of this cluster, start only an agent here: --roles agent"
             raise CommandError(
                 f"another program already answers at {own}: stop it, or choose another address"
                 + (other_head if own.startswith("tcp://") else "")
@@ -415,12 +420,13 @@ def _start_missing(supervisor: Supervisor, roles: tuple[str, ...], agents: int) 
         running = sum(program.group == role for program in programs)
         if running < needed and role == "web":
             raise CommandError(
-                "the running suite was started without the page: seamark-web shows it beside the suite, or run seamark "
-                "down --keep-jobs, then seamark up with the role web; the jobs continue"
+                "the running cluster was started without the web page: serve it separately with seamark-web, or run "
+                "seamark down --keep-jobs, then seamark up with the role web; the jobs continue"
             )
         if running < needed:
             raise CommandError(
-                f"the running suite has {running} {role}(s), not {needed}: run seamark leave first; the workers live on"
+                f"the running cluster has {running} {role}(s), not {needed}: run seamark leave first; "
+                "the workers keep running"
             )
     ended = [program for program in programs if program.group in roles and program.ended]
     for program in ended:
@@ -429,7 +435,7 @@ def _start_missing(supervisor: Supervisor, roles: tuple[str, ...], agents: int) 
 
 
 def _wait_for_page(supervisor: Supervisor, settings: Settings) -> list[Program]:
-    """Waits for the web page. The suite runs also without it, so a failure is only printed."""
+    """Waits for the web server to listen. A failure is only printed, because the cluster works without it."""
     _, port = web_endpoint(settings.web.address)
     deadline = time.monotonic() + UP_TIMEOUT
     pids: set[int] = set()
@@ -439,7 +445,7 @@ def _wait_for_page(supervisor: Supervisor, settings: Settings) -> list[Program]:
         if listens_on(program.pid, port):
             return [program]
         if program.ended or len(pids) > MAX_RESTARTS or time.monotonic() > deadline:
-            click.echo(f"seamark: the suite runs without its page: {failure_of(program, UP_TIMEOUT)}", err=True)
+            click.echo(f"seamark: the cluster runs without its web page: {failure_of(program, UP_TIMEOUT)}", err=True)
             return []
         time.sleep(POLL)
 
@@ -463,7 +469,7 @@ def _wait_until_up(supervisor: Supervisor, roles: tuple[str, ...], addresses: di
     """
     deadline = time.monotonic() + UP_TIMEOUT
     first_seen: dict[str, dict[int, float]] = {}
-    """By program: when each of its process ids was seen first."""
+    """For each program, the time at which each of its process ids was first seen."""
     answered: set[int] = set()
     while True:
         now = time.monotonic()

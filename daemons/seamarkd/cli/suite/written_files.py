@@ -16,11 +16,11 @@ from seamark._base.passwords import without_passwords
 MARK = "# Written by seamark up, which replaces this file unless somebody changes it. Checksum: "
 
 FOREIGN = "stays as it is, because Seamark did not write it, or somebody has changed it"
-"""After the path of a file, for the user."""
+"""The message, printed after a path, that explains why Seamark left the file unchanged."""
 
 
 def marked(text: str) -> str:
-    """The text, with the first line before it."""
+    """Returns ``text`` preceded by a header line that contains its checksum."""
     return f"{MARK}{hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}\n{text}"
 
 
@@ -34,7 +34,7 @@ def is_unchanged(path: Path) -> bool:
 
 
 def write(path: Path, text: str) -> bool:
-    """Writes the file. Returns False, and changes nothing, if somebody else's file is there.
+    """Writes ``text`` with a checksum header. Returns False instead if a user-written or edited file exists.
 
     Raises:
         OSError: the file can't be written.
@@ -48,7 +48,7 @@ def write(path: Path, text: str) -> bool:
 
 
 def remove(path: Path) -> bool:
-    """Removes the file. Returns False, and changes nothing, if somebody else's file is there, or none."""
+    """Deletes a file that Seamark wrote. Returns False instead if it is missing, edited or not written by Seamark."""
     if not is_unchanged(path):
         return False
     path.unlink()

@@ -34,7 +34,7 @@ PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path
 
 
 class WithOptionsOfRun(click.Command):
-    """A command that also takes all options of ``seamark run``, and keeps their words to pass them on."""
+    """A click command that also accepts all options of ``seamark run``, and records them for forwarding."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -62,7 +62,7 @@ class WithOptionsOfRun(click.Command):
     type=click.IntRange(min=FEWEST_STEPS),
     default=40,
     show_default=True,
-    help="Stop each run after so many optimizer steps. The script has to save in the first half, unless it uses "
+    help="Stop each run after this many optimizer steps. The script has to save in the first half, unless it uses "
     "seamark.track, call.live or --auto-resume.",
 )
 @click.option(
@@ -71,7 +71,7 @@ class WithOptionsOfRun(click.Command):
     default=600.0,
     show_default=True,
     metavar="SECONDS",
-    help="Give up if no optimizer makes a step for so long.",
+    help="Fail if no optimizer step happens within this time.",
 )
 @click.option("--output", "outputs", **PATHS, help="Begin each run without this file, or with this directory empty.")
 @click.option("--input", "inputs", **PATHS, help="Keep this readable, although it is in a directory of outputs.")
@@ -115,7 +115,7 @@ def verify(
 
     The runs are on this host, in a scratch directory in TMPDIR. They read your files by the same relative paths, but
     neither continue nor overwrite your checkpoints. The exit code is 0 only if all is equal, and 1 if something differs
-    or nothing could be shown. docs/train/verify.md explains the results.
+    or the test was inconclusive. docs/train/verify.md explains the results.
     """
     if script is None:
         raise click.UsageError("which SCRIPT? seamark verify --help has examples")
@@ -154,7 +154,9 @@ def verify(
                 code = _verify(runs, scratch)
             except FoundOutputs as found:
                 scratch.outputs |= found.paths
-                _print(f"the script uses {_names(found.paths)} for its outputs: each run begins without what is there")
+                _print(
+                    f"the script uses {_names(found.paths)} for its outputs: existing content is hidden from each run"
+                )
     finally:
         runs.remove_files(home / "caches", *([] if code else [home]))
     if code:
@@ -172,7 +174,7 @@ def _check_options(script: str, run_options: dict[str, Any], *, is_command: bool
         "--nnodes: verify runs on this host alone": run_options["nnodes"][0] > 1,
         "--no-python: verify has to run the script in Python": given_options().no_python,
         "--independent: verify compares ranks that train together": run_options["independent"],
-        "--restart-policy min-healthy: fewer ranks compute another result": run_options["policy"] == "min-healthy",
+        "--restart-policy min-healthy: fewer ranks compute a different result": run_options["policy"] == "min-healthy",
     }
     for why, is_given in refused.items():
         if is_given:
@@ -189,7 +191,7 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
             f"The kills need {FEWEST_STEPS}: let the script train for longer."
             if steps
             else "The ranks themselves have to train, with a torch.optim.Optimizer. If the script has found a finished "
-            "training, name its files with --output PATH."
+            "run, name its files with --output PATH."
         )
         _print(*runs.notes, f"NOT SHOWN: the script has ended after {counted(steps, 'optimizer step')}.", cure)
         return FAILED

@@ -1,4 +1,4 @@
-"""What ``seamark verify`` concludes from its runs, and how it says that. Pure rules."""
+"""Pure functions that compare the runs of ``seamark verify`` and format the verdict."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ COUNTED_AS = {"tracked object": "tracked value", "other model": "parameter", "fi
 
 
 class Verdict(NamedTuple):
-    """The result.
+    """The result of a verification, with the lines to print.
 
     Attributes:
-        kills: how many of the kills are shown: those up to the one after which it went wrong. None: all.
-        may_be_chance: a script that is not deterministic could have this result without a mistake.
+        kills: how many kills to show, up to the one after which the runs diverged. None shows all.
+        may_be_chance: whether nondeterminism alone could explain this result.
     """
 
     lines: list[str]
@@ -31,7 +31,7 @@ class Verdict(NamedTuple):
 
 
 def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[str], tolerance: Tolerance) -> Verdict:
-    """Compares the run with kills with the run without. ``failure`` says why it has failed, if it has."""
+    """Compares ``run``, which had kills, with the undisturbed ``reference``. ``failure`` is the run's error, if any."""
     if tolerance.of_tensors >= (move := typical_step(reference)):
         lines = [
             "NOT SHOWN: two runs without kills differ so much that a lost step would not show: the tolerance for the "
@@ -46,7 +46,7 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
         return Verdict(_differences(differing, reference), kills=difference.step.kills, may_be_chance=True)
     if is_again:
         lines = [
-            "NO RESUME: after the kill, the training began again with the parameters of its first step.",
+            "NO RESUME: after the kill, training started over from the initial parameters.",
             f"The script loads no checkpoint, or has saved none in its first {planned[done - 1].step} steps. If it "
             "saves less often, raise --steps to twice the steps between two saves.",
         ]
@@ -57,32 +57,30 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
     for rank, length in expected.items():
         if found.get(rank) != length:
             text = f"DIFFERENT: rank {rank} ends after {found.get(rank, 0)} steps with kills, and {length} without."
-            return Verdict([text, "Does the script restore the number of its step?"], may_be_chance=True)
+            return Verdict([text, "Does the script restore its step counter?"], may_be_chance=True)
     if difference:
         return Verdict(_differences(differing, reference), may_be_chance=True)
     if done < len(planned) or any(steps[-1].kills < done for steps in run.ranks.values() if steps):
-        return Verdict(
-            ["NOT SHOWN: not each kill has happened and was followed by a step. Let all ranks train longer."]
-        )
+        return Verdict(["NOT SHOWN: a kill did not happen, or no step followed it. Let all ranks train longer."])
     return Verdict(_equal(reference, run, tolerance), is_equal=True)
 
 
 def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
-    """A line for each kill, up to the one after which it went wrong."""
+    """Returns one output line per kill, up to the kill after which the runs diverged."""
     lines = []
     for number, kill in enumerate(run.kills[: verdict.kills], 1):
         who = "all ranks" if len(kill.ranks) == run.world_size > 1 else f"rank {kill.ranks[0]}"
         step = resumed_at(run, number)
         repeated = max(0, kill.step - (step or 0))
         then = (
-            f"went on with step {step}, {counted(repeated, 'step')} repeated" if step is not None else "no further step"
+            f"resumed at step {step}, {counted(repeated, 'step')} repeated" if step is not None else "no further step"
         )
         lines.append(f"{who} killed in step {kill.step}: {then}")
     return lines
 
 
 def _differences(differing: Sequence[Pair], reference: Trace) -> list[str]:
-    """Whether the weights are equal, what else differs, and where to look."""
+    """Returns output lines that say whether the weights match, what else differs, and the likely cause."""
     weights = [pair for pair in differing if (value := pair.expected or pair.found) and value.kind == "parameter"]
     others = [pair.name for pair in differing if pair not in weights]
     if step := weights[0].step if weights else None:
@@ -109,9 +107,11 @@ def _likely_cause(pair: Pair, reference: Trace) -> str:
     if not pair.step.kills:
         return "That was before the first kill, so the script is not always deterministic."
     if pair.is_restored:
-        return "The training went on with this value: it is not saved and restored, or a fault leaves out its update."
+        return "Training resumed with this value: it is not saved and restored, or a fault skips its update."
     if value and value.is_tensor and pair.distance < ROUNDING:
-        return "So little often comes from another order of sums. Does DDP have find_unused_parameters=True?"
+        return (
+            "Such a small difference often comes from the reduction order. Does DDP have find_unused_parameters=True?"
+        )
     if value and value.kind in ("buffer", "other model"):
         return "It changes in training: is it saved and restored?"
     twins = (step for step in reference.ranks.get(pair.rank, ()) if pair.step and step.number == pair.step.number)
@@ -119,7 +119,7 @@ def _likely_cause(pair: Pair, reference: Trace) -> str:
         return f"The gradients were equal, so {pair.step.optimizer} has a state that is not saved and restored."
     if value and value.kind == "tracked object":
         return "It was restored. Is it computed from a variable that a restart resets, or from the time?"
-    return "Parameters and optimizers were restored. Are the data, the random numbers and the schedules?"
+    return "Parameters and optimizers were restored. Are the data, the RNG state and the LR schedulers?"
 
 
 def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:

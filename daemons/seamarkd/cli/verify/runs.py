@@ -39,7 +39,7 @@ CACHES = {
     "TRITON_CACHE_DIR": "~/.triton/cache",
     "CUDA_CACHE_PATH": "~/.nv/ComputeCache",
 }
-"""Libraries may write to their caches: the variable that names each, and its usual place."""
+"""Library caches that the script may write to, as a map from environment variable to default location."""
 PR_SET_PDEATHSIG = 1
 POLL = 0.02
 PRINT_INTERVAL = 10.0
@@ -48,18 +48,18 @@ CRASH = re.compile("Traceback|terminate called|Fatal Python error")
 
 
 class FoundOutputs(Exception):
-    """The script writes where the user has files. All runs have to begin again without these."""
+    """Raised when the script writes to existing user files. All runs must be repeated with ``paths`` hidden."""
 
     def __init__(self, paths: set[Path]) -> None:
         self.paths = paths
 
 
 class Runs:
-    """The runs of one verification. Each has the same paths, which may end up in its results.
+    """Launches the runs of one verification. All runs use the same paths, because paths may appear in results.
 
     Args:
-        home: their directory.
-        options: of ``seamark run``.
+        home: the directory for the runs' files and logs.
+        options: the options to pass to ``seamark run``.
         command: the script and its arguments.
         step_timeout: seconds that a run may take for one step.
     """
@@ -76,11 +76,11 @@ class Runs:
         self._home, self._scratch, self._options, self._command = home, scratch, options, command
         self._step_timeout = step_timeout
         self.notes: dict[str, None] = {}
-        """The notes of all jobs, in order."""
+        """The distinct warnings of all runs, in order."""
         self.failure: list[str] = []
         """Why the last run has failed; empty if it has not."""
         self.code = FAILED
-        """The exit code for that."""
+        """The exit code to report for ``failure``."""
         self._env = {"WANDB_MODE": "disabled", **os.environ, "PWD": str(scratch.inside(scratch.cwd))}
         self._env |= {"TMPDIR": str(home / "tmp"), "XDG_STATE_HOME": str(home / "state")}
         # A standby process would make the script's imports before the guard is in place.
@@ -96,11 +96,11 @@ class Runs:
         self._plan = replace(plan, writable=[os.path.realpath(place) for place in writable])
 
     def run(self, name: str, title: str, kills: Sequence[Kill] = (), reference: str = "") -> Trace:
-        """One run. ``reference`` is the name of an earlier one.
+        """Runs the script once and returns its trace. ``reference`` names an earlier run to compare with.
 
         Raises:
             FoundOutputs: the script writes where the user has files.
-            CommandError: the script can't be kept from the user's files.
+            CommandError: the script writes to or resumes from a path outside the scratch directory.
         """
         files = RunFiles(self._home / name)
         self.remove_files(files.directory)

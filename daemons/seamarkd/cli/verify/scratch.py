@@ -1,6 +1,6 @@
-"""The scratch directory of ``seamark verify``: the user's files as links, without the outputs of the script.
+"""The scratch directory of ``seamark verify``, which symlinks the user's files except for the script's outputs.
 
-It has the whole path of the working directory, so that ``../data`` leads to the data too.
+It mirrors the full path of the working directory, so that paths such as ``../data`` still resolve.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from seamark.verifying.guard import is_within
 
 
 class Scratch:
-    """Makes ``root`` look like ``/`` from the working directory ``cwd``.
+    """A directory tree under ``root`` that mirrors ``/`` as seen from the working directory ``cwd``.
 
     Args:
         outputs: each run begins without these files, and with these directories empty.
-        inputs: they stay, also within an output.
-        script: it is copied, so that the paths which it derives from its own are in ``root`` too.
+        inputs: paths that stay visible, even inside an output directory.
+        script: the script, which is copied so that paths derived from ``__file__`` are in ``root`` too.
     """
 
     def __init__(
@@ -34,11 +34,11 @@ class Scratch:
         self._inputs = {*inputs, *([script] if script else [])}
 
     def inside(self, path: Path) -> Path:
-        """The place of a path of the user."""
+        """Maps an absolute path to its counterpart in the scratch directory."""
         return self.root / path.relative_to("/")
 
     def build(self) -> None:
-        """Makes the directories on the way to each output and input, and links all else that is in them."""
+        """Creates the parent directories of all outputs and inputs, and symlinks their entries except the outputs."""
         for directory in sorted(self._opened()):
             self.inside(directory).mkdir(parents=True, exist_ok=True)
         if self._script:
@@ -54,10 +54,11 @@ class Scratch:
         return {*ways, self.cwd, *self.cwd.parents, *filter(Path.is_dir, self.outputs)}
 
     def output_for(self, written: str) -> set[Path]:
-        """What to leave out so that the script can write to this path; empty if that does not help.
+        """Returns the paths to hide so that the script can write to ``written``, or an empty set if none would help.
 
-        This is the path's directory, where the script may also look for a checkpoint. In a directory that has to stay,
-        such as the working directory, it is the path and those that differ from it by a number.
+        Usually this is the parent directory, where the script may also look for a checkpoint. If that directory must
+        stay visible, like the working directory, it is the path itself and any siblings whose names differ only in
+        numbers.
         """
         # The script may have resolved a link.
         if not is_within(written, [self.root, self.cwd]):
@@ -68,7 +69,7 @@ class Scratch:
         return {entry for entry in found - self.outputs if not is_within(entry, self._inputs)}
 
     def overlooked(self) -> set[Path]:
-        """Files of the user that are named as those which the last run has written beside them."""
+        """Returns user files whose names match, apart from numbers, files that the last run wrote next to them."""
         opened = self._opened()
         made = (
             directory / path.name

@@ -93,9 +93,9 @@ def test_repeated_steps_are_equal_and_counted() -> None:
     found = verdict(killed())
     assert (found.is_equal, found.may_be_chance, found.lines[0]) == (True, False, "EQUAL bit by bit, in all 20 steps.")
     assert kill_lines(killed(), found) == [
-        "rank 0 killed in step 11: went on with step 10, 1 step repeated",
-        "rank 1 killed in step 13: went on with step 10, 3 steps repeated",
-        "all ranks killed in step 16: went on with step 15, 1 step repeated",
+        "rank 0 killed in step 11: resumed at step 10, 1 step repeated",
+        "rank 1 killed in step 13: resumed at step 10, 3 steps repeated",
+        "all ranks killed in step 16: resumed at step 15, 1 step repeated",
     ]
 
 
