@@ -1,4 +1,4 @@
-"""The local agent of a monitored process. That of rank 0 also runs the lighthouse (``seamark.autorestart``).
+"""The local agent of a process under ``seamark.autorestart``. Rank 0's local agent also runs the lighthouse.
 
     python -m seamarkd.agent.companion FD SETTINGS
 
@@ -14,7 +14,7 @@ The module keeps its name, because monitors of earlier releases start it after a
     store: the TCPStore serves                     stopped {code}: the whole job is being ended, with this code
     store_again: the TCPStore was restarted        alone {why}: the lighthouse is gone, the job is over
 
-It ends when the monitor closes its end of the socket. The rules are in ``rules/lone_agent.py``.
+The local agent exits when the monitor closes its end of the socket. The rules are in ``rules/lone_agent.py``.
 """
 
 from __future__ import annotations
@@ -73,20 +73,20 @@ from seamarkd.runtime.key_authentication import Authenticator
 PACKET = 65_536
 HANG_INTERVAL = 0.25
 FIRST_WORD = 300.0
-"""Seconds until the first message of the lighthouse must have come."""
+"""Seconds to wait for the first message from the lighthouse."""
 SILENCE = 60.0
-"""Seconds without a message after which the lighthouse is gone: rank 0's host was lost, and with it the job's store."""
+"""Seconds of silence after which the lighthouse counts as lost, along with rank 0's host and the job's TCPStore."""
 LEFT = 5.0
 """Seconds without a heartbeat after which another rank's agent has ended, and is not just restarting."""
 FAREWELL = 1.0
-"""Seconds for the last reports."""
+"""Timeout in seconds for delivering the final reports at shutdown."""
 
 
 class Settings(Struct, frozen=True):
-    """What the monitor tells its local agent at the start.
+    """The configuration that the monitor passes to its local agent at startup.
 
     Attributes:
-        launch: what the launcher said.
+        launch: the job's configuration from the launcher.
         host: numeric address under which the lighthouse's host reaches this one.
         hosted: whether the lighthouse runs in rank 0's local agent. Then the job ends with it.
         lighthouse, events: the lighthouse's addresses for requests and for events.
@@ -115,7 +115,7 @@ class Process(Struct):
     watch: WorkerWatch
 
     def close(self) -> None:
-        """Closes its descriptors."""
+        """Stops monitoring the process and closes its file descriptors."""
         self.watch.close()
         os.close(self.pidfd)
 
@@ -125,7 +125,7 @@ class LocalAgent:
 
     Args:
         context: the process's ZeroMQ context.
-        settings: the monitor's.
+        settings: the configuration from the monitor.
         monitor: the socket to the monitor.
         directory: private directory for the worker's socket.
         lighthouse: the lighthouse in this process, if there is one.
@@ -148,7 +148,7 @@ class LocalAgent:
         self._records = JobRecords(directory / "jobs")
         self._own_lighthouse = lighthouse
         self._gone = False
-        """The process has ended for good."""
+        """Whether the monitored process has exited and will not be restarted."""
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._process: Process | None = None
@@ -156,7 +156,7 @@ class LocalAgent:
         self._ended = asyncio.Event()
         self._began = self._loop.time()
         self.left = asyncio.Event()
-        """The monitor is gone."""
+        """Set when the monitor has closed its socket."""
         self._core = LoneAgent(
             settings.launch,
             store_ready=settings.store_ready,
@@ -341,7 +341,7 @@ class LocalAgent:
         return HANG_INTERVAL
 
     def _look_for_other_ranks(self) -> None:
-        """Tells the monitor when no other rank needs the lighthouse and the store of this one."""
+        """Tells the monitor when no other rank needs this rank's lighthouse and TCPStore any more."""
         if self._own_lighthouse is None or not self._gone:
             return
         core = self._own_lighthouse.core
@@ -358,17 +358,17 @@ class LocalAgent:
             # A lighthouse elsewhere comes back, and a completed job needs none.
             return
         if silent > (FIRST_WORD if heard is None else SILENCE):
-            why = f"no word of the lighthouse at {self._settings.lighthouse} for {silent:.0f} s: is rank 0 gone?"
+            why = f"no message from the lighthouse at {self._settings.lighthouse} for {silent:.0f} s: is rank 0 gone?"
             self._tell("alone", why=why)
 
 
 async def serve(settings: Settings, monitor: socket.socket) -> None:
-    """Serves until the monitor has ended.
+    """Runs the local agent until the monitor exits.
 
     Raises:
         zmq.ZMQError: an address is in use.
-        NotThisHostError: the host's address is not of this host.
-        KeysError: the suite's keys can't be used.
+        NotThisHostError: the configured address does not belong to this host.
+        KeysError: the cluster's keys can't be used.
         StateError: there is no directory for sockets.
     """
     key = client_key()

@@ -4,7 +4,7 @@
 
 A check is a command, as with Slurm's HealthCheckProgram. Exit code 0 means that it passes. Otherwise its last line says
 what is wrong. Seamark's own checks (``disk``, ``shm`` and ``gpu``) are commands too: if a driver or file system never
-answers, the agent kills the check, and its heartbeats go on.
+answers, the agent kills the check, and its heartbeats continue.
 """
 
 from __future__ import annotations
@@ -33,14 +33,17 @@ from seamarkd.config.settings import HEALTH_CHECKS, AgentSettings
 from seamarkd.config.slots import NVIDIA_VARIABLES, named_gpus
 
 LEAST_DISK = 256 << 20
-"""Bytes. A rank's log alone may take a quarter of it."""
+"""Minimum free disk space in bytes. A single rank's log may take a quarter of it."""
 LEAST_SHM = 16 << 20
-"""Bytes. NCCL and DataLoaders need at least this much shared memory."""
+"""Minimum free shared memory in bytes, which NCCL and DataLoaders need."""
 SHM = Path("/dev/shm")
 DEVICES = Path("/dev")
 NOT_ANSWERABLE = frozenset({2, 3, 4, 6, 12, 13, 25, 26})
-"""Errors of NVML that say nothing against a GPU: an invalid argument, such as a link that it lacks; not supported; no
-permission; not found; no library; no such function; another version of a structure; deprecated."""
+"""NVML error codes that do not indicate a faulty GPU.
+
+They are: invalid argument (such as a link that the GPU lacks), not supported, no permission, not found, library not
+found, function not found, struct version mismatch, and deprecated.
+"""
 RESETS = frozenset({1, 2, 4, 6, 7})
 """NVML's recovery actions that are a reset or a reboot."""
 SYSTEM_NOT_READY = 802
@@ -53,7 +56,7 @@ KILL_TIMEOUT = 1.0
 
 
 class HealthChecks(Struct, frozen=True):
-    """The checks of a node.
+    """The health check configuration of a node.
 
     Attributes:
         checks: names of Seamark's own checks, or paths of executable files.
@@ -87,7 +90,7 @@ def summary(findings: Sequence[Finding]) -> str:
 
 
 def needed(checks: Sequence[str]) -> tuple[str, ...]:
-    """The checks without ``gpu`` on a host that has no GPUs: it is on by default, and would cost a process a minute."""
+    """Drops the default ``gpu`` check on a host without GPUs, where it would start a useless process every minute."""
     return tuple(check for check in checks if check != "gpu" or nvidia_devices())
 
 
@@ -165,7 +168,7 @@ class _Output:
         return bool(block)
 
     def read_rest(self) -> None:
-        """Reads what is in the pipe when the check has ended. A process that it left may write without end."""
+        """Drains the pipe after the check has exited. Reads are bounded, since a leftover child may write forever."""
         for _ in range(16):
             if not self._read():
                 return
@@ -180,14 +183,14 @@ class _Output:
 
 
 def disk_problem(path: Path, free: int, error: str) -> str:
-    """What is wrong with a directory. ``error`` says why a write failed."""
+    """Describes why a directory is unusable, or returns an empty string. ``error`` is the result of a test write."""
     if error:
         return f"{path} can't be written: {error}"
     return f"{path} has {free >> 20} MiB left, less than {LEAST_DISK >> 20}" if free < LEAST_DISK else ""
 
 
 def check_disk(directories: Sequence[Path]) -> str:
-    """What is wrong with the first bad directory."""
+    """Describes the first directory that is unwritable or nearly full, or returns an empty string."""
     for path in directories:
         error = _write_error(path)
         if problem := disk_problem(path, 0 if error else psutil.disk_usage(str(path)).free, error):
@@ -196,7 +199,7 @@ def check_disk(directories: Sequence[Path]) -> str:
 
 
 def check_shm(path: Path = SHM) -> str:
-    """What is wrong with shared memory."""
+    """Describes the problem if shared memory is unwritable or nearly full, or returns an empty string."""
     error = _write_error(path)
     if error:
         return f"{path} can't be written: {error}"
@@ -221,12 +224,12 @@ class Gpu(Struct, frozen=True):
 
     Attributes:
         error: why the driver can't read the state.
-        uncorrected: uncorrectable memory errors since the driver was loaded, unless it has got over them.
+        uncorrected: uncorrectable memory errors since the driver was loaded, unless the GPU has contained them.
         remapping_failed: whether a damaged row of the memory could not be replaced by a spare one.
-        needs_reset: whether the driver asks for a reset or a reboot, as it does after a grave Xid.
+        needs_reset: whether the driver asks for a reset or a reboot, as it does after a severe Xid.
         links: how many of its NVLinks work. None if it has none, or if MIG is on, which may turn them off.
         is_switched: whether a link leads to an NVSwitch.
-        uuids: its own, and those of its MIG devices.
+        uuids: the UUIDs of the GPU and its MIG devices.
     """
 
     name: str
@@ -241,7 +244,7 @@ class Gpu(Struct, frozen=True):
 
 
 def gpu_problem(devices: int, gpus: Sequence[Gpu]) -> str:
-    """What is wrong with the GPUs, of which there should be so many."""
+    """Describes the first problem among ``gpus``, or returns an empty string. ``devices`` is the expected count."""
     for gpu in gpus:
         if gpu.error:
             return f"{gpu.name} does not answer: {gpu.error}"
@@ -250,23 +253,26 @@ def gpu_problem(devices: int, gpus: Sequence[Gpu]) -> str:
         if gpu.uncorrected:
             return f"{gpu.name} had {gpu.uncorrected} uncorrectable memory errors: reset it"
         if gpu.needs_reset:
-            return f"{gpu.name} needs a reset, or its host a reboot, as the driver says"
+            return f"{gpu.name} needs a reset or a host reboot, according to the driver"
     for gpu in gpus:
         # Only switches give all GPUs the same links. Cards with fewer bridges than others, or with none, are healthy.
         most = max((other.links or 0 for other in gpus if other.is_switched and other.model == gpu.model), default=0)
         if gpu.links is not None and gpu.links < most:
-            return f"{gpu.name} has only {gpu.links} working NVLinks, and another one {most}: reset it"
+            return f"{gpu.name} has only {gpu.links} working NVLinks, while another GPU has {most}: reset it"
     return f"the driver finds only {len(gpus)} of {devices} GPUs" if len(gpus) < devices else ""
 
 
 def nvidia_devices(devices: Path = DEVICES) -> int:
-    """How many GPUs this process may open. Slurm and containers may forbid some whose files are there."""
+    """Counts the GPUs that this process may open. Slurm and containers may deny access to existing device files."""
     files = (path for path in devices.glob("nvidia*") if path.name.removeprefix("nvidia").isdigit())
     return sum(os.access(path, os.R_OK | os.W_OK) for path in files)
 
 
 def check_gpu(devices: Path = DEVICES, environ: Mapping[str, str] = os.environ) -> str:
-    """What is wrong with the NVIDIA GPUs that this node has for jobs. What can't be found out is no problem."""
+    """Checks the NVIDIA GPUs that this node offers to jobs. Returns the first problem, or an empty string.
+
+    A property that cannot be queried does not fail the check.
+    """
     count, names = nvidia_devices(devices), named_gpus(environ, NVIDIA_VARIABLES)
     if not count or names == []:
         return ""
@@ -286,12 +292,12 @@ def check_gpu(devices: Path = DEVICES, environ: Mapping[str, str] = os.environ) 
         return problem
     may_need_fabric = any(gpu.links is not None or len(gpu.uuids) > 1 for gpu in gpus)
     if may_need_fabric and _start_cuda() == SYSTEM_NOT_READY:
-        return "CUDA can't start, because the fabric of NVLinks is not ready: start nvidia-fabricmanager"
+        return "CUDA can't start, because the NVLink fabric is not ready: start nvidia-fabricmanager"
     return ""
 
 
 def _own(gpus: Sequence[Gpu], names: Sequence[str] | None) -> list[Gpu]:
-    """The GPUs with these names. One that is too broken to tell its UUID counts if a UUID is left over."""
+    """Selects the GPUs in ``names``. A GPU that can't report its UUID is included if a named UUID is unmatched."""
     known = [(number, gpu.uuids) for number, gpu in enumerate(gpus)]
     wanted = [name for name in names or () if name.startswith(("GPU-", "MIG-"))]
     is_left = any(not any(is_selected([name], number, *uuids) for number, uuids in known) for name in wanted)
@@ -301,7 +307,7 @@ def _own(gpus: Sequence[Gpu], names: Sequence[str] | None) -> list[Gpu]:
 
 
 def _start_cuda() -> int:
-    """The result of CUDA's start, which makes no context.
+    """Returns the status code of ``cuInit``, which creates no CUDA context, or 0 if libcuda can't be loaded.
 
     NVML can't tell whether the fabric manager runs, and a container does not see its process.
     """
@@ -355,7 +361,7 @@ def _parts(nvml: Any, handle: object) -> Iterator[str]:
 
 
 def _links(nvml: Any, handle: object) -> tuple[int | None, bool]:
-    """``links`` and ``is_switched`` of a ``Gpu``."""
+    """Returns a GPU's number of working NVLinks (None if it has none), and whether any leads to an NVSwitch."""
 
     def is_up(link: int) -> bool | None:
         state = _if_supported(nvml, lambda: nvml.nvmlDeviceGetNvLinkState(handle, link), None)
@@ -384,7 +390,7 @@ def _is_refused(nvml: Any, handle: object) -> bool:
 
 
 def _contains_errors(nvml: Any, handle: object) -> bool:
-    """Whether the GPU gives up a damaged page and goes on without a reset, as A100, H100 and B200 do."""
+    """Whether the GPU can retire a damaged memory page and continue without a reset, as A100, H100 and B200 do."""
     major, minor = nvml.nvmlDeviceGetCudaComputeCapability(handle)
     return (major, minor) == (8, 0) or major in (9, 10)
 
@@ -400,14 +406,17 @@ def _field(nvml: Any, handle: object, field: int | tuple[int, int]) -> int | Non
 
 
 def _if_known(read: Callable[..., Any], *arguments: object) -> Any:
-    """For questions about the kind of a GPU, whose errors say nothing about its health. None after an error."""
+    """Returns ``read(*arguments)``, or None on any error. For capability queries that say nothing about GPU health."""
     with contextlib.suppress(Exception):
         return read(*arguments)
     return None
 
 
 def _if_supported(nvml: Any, read: Callable[[], Any], default: Any) -> Any:
-    """Consumer GPUs have no ECC, old GPUs can't remap rows, and old drivers and packages lack functions."""
+    """Returns ``read()``, or ``default`` if the query is unsupported. Other NVML errors are raised.
+
+    Consumer GPUs have no ECC, old GPUs can't remap rows, and old drivers and packages lack some functions.
+    """
     try:
         return read()
     except Exception as error:
@@ -417,7 +426,7 @@ def _if_supported(nvml: Any, read: Callable[[], Any], default: Any) -> Any:
 
 
 def main(check: str, *directories: str) -> int:
-    """Runs one check. Prints what is wrong."""
+    """Runs one built-in health check, prints any problem, and returns the exit code."""
     problem = {
         "disk": lambda: check_disk([Path(path) for path in directories]),
         "shm": check_shm,

@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LINGER = 3_600.0
-"""Seconds that keepers and workers live without an agent before they end themselves."""
+"""Seconds that fork servers and workers keep running without an agent before they shut down."""
 KEY_INTERVAL = 1.0
 """Seconds between two checks whether this node's key has changed."""
 
 
 class _Served:
-    """A running agent, and the reasons for which it ends itself.
+    """A running agent daemon, which exits on a preemption notice, a key change or a node name conflict.
 
     Args:
         shell: the agent.
@@ -77,7 +77,7 @@ class _Served:
         return watch_this_host(notice, self._on_notice, on_problem)
 
     def _on_notice(self, notice: Notice) -> None:
-        log.warning("%s: this agent ends its workers and itself; they have %.0f s to save", notice.why, notice.grace)
+        log.warning("%s: this agent stops its workers and exits; they have %.0f s to save", notice.why, notice.grace)
         self._why, self._grace, self._at_once = notice
         # SIGTERM to the agent means the same as a notice.
         os.kill(os.getpid(), signal.SIGTERM)
@@ -95,7 +95,7 @@ class _Served:
             return  # The key was removed, or is being replaced. The daemons that refuse the old key say so.
         if key != self._key:
             self._key = key
-            log.warning("this node has a new key: this agent must start again, and its workers live on")
+            log.warning("this node has a new key: this agent must restart; its workers keep running")
             os.kill(os.getpid(), signal.SIGHUP)
 
     def _stop_checking_key(self) -> None:

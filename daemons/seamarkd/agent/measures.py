@@ -15,7 +15,7 @@ PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 def measure(node: Node, slots: int, disks: Mapping[str, Path]) -> Finish:
-    """The values of this node. Memory and disks are read later, because a broken disk may not answer."""
+    """Collects this node's metrics. The returned function adds memory and disk usage, which may block on a bad disk."""
     pids = [
         worker.process.pid
         for job in node.jobs.values()
@@ -44,7 +44,7 @@ def _of_host(pids: list[int], disks: Mapping[str, Path]) -> Reading:
 
 
 def _resident(pid: int) -> int:
-    """Bytes in memory; 0 for a process that has ended."""
+    """Returns the resident memory of a process in bytes, or 0 if it has exited."""
     try:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE
     except (OSError, IndexError):

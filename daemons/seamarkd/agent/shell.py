@@ -66,7 +66,7 @@ log = logging.getLogger(__name__)
 
 ENDING_INTERVAL = 0.01
 REPORT_TIMEOUT = 2.0
-"""Seconds that an agent that ends waits until the other daemons know that its workers have ended."""
+"""Seconds that an exiting agent waits for the other daemons to acknowledge that its workers have exited."""
 
 
 class AgentShell:
@@ -80,8 +80,8 @@ class AgentShell:
         state: private directory of the records that the next start of this agent reads; by default the run directory.
         lighthouse, events, coordinator: the addresses of the other daemons.
         host: the address under which other nodes reach this one.
-        epoch: rises with every start of this node's agent; its keepers obey the highest.
-        linger: seconds that its keepers wait for another agent when this one is gone; None: for ever.
+        epoch: rises with every start of this node's agent; its fork servers obey the highest.
+        linger: seconds that its fork servers wait for another agent when this one is gone; None: forever.
         key: the agent's key for TCP; None sends in the clear.
         keys: the directory with the keys of a Manager or a listener in a worker; None without keys.
         logs: how much of the workers' output is kept.
@@ -143,7 +143,10 @@ class AgentShell:
         self._exits = exits = Exits(parts, oom_kills, news, records.error_file)
         leftovers = Leftovers(sockets.address, run_directory, [record.job.name for record in self._records])
         for job in sorted(leftovers.jobs):
-            log.warning("job %s runs here without a record of it: a start of it here ends those processes first", job)
+            log.warning(
+                "job %s has processes on this node but no record: they will be killed before the job starts here again",
+                job,
+            )
         self._keepers = keepers = Keepers(
             parts,
             exits,
@@ -196,7 +199,7 @@ class AgentShell:
             self._tasks.spawn(self._availability.check())
 
     async def leave(self, why: str, grace: float = PREEMPTION_GRACE, *, at_once: bool = False) -> None:
-        """This host goes away: asks the workers to end within ``grace`` seconds, and stops serving when they have."""
+        """Drains the node, giving its workers ``grace`` seconds to exit, then shuts the agent down."""
         self._perform(self.core.spares.notice(time.monotonic(), why, grace, at_once=at_once))
         node = self.core.node
         with contextlib.suppress(TimeoutError):
@@ -210,13 +213,13 @@ class AgentShell:
         await self.shut_down(0.0)
 
     async def give_way(self) -> None:
-        """Another host has this node's name, and with it the node's ranks: ends those here without a report."""
+        """Shuts down without reporting worker exits, because another host has taken this node's name and ranks."""
         self._sockets.close()
         self._availability.forget()
         await self.shut_down(0.0)
 
     async def shut_down(self, grace: float) -> None:
-        """Stops every job of this node, workers by SIGTERM and SIGKILL ``grace`` seconds later, and then serving."""
+        """Stops all jobs on this node (SIGTERM, then SIGKILL after ``grace`` seconds), then closes the agent."""
         stopping = [self._stopper.end_job(name, running, grace) for name, running in list(self._jobs.items())]
         await asyncio.gather(*stopping)
         self._jobs.remove_records()
@@ -225,7 +228,7 @@ class AgentShell:
         self.close()
 
     def close(self) -> None:
-        """Stops serving. Workers and keepers live on, for the next start of this agent."""
+        """Stops serving. Workers and fork servers keep running, for the next start of this agent."""
         self._sockets.close()
         self._log_watch.close()
         self._log_answers.close()
@@ -237,9 +240,10 @@ class AgentShell:
         self._perform(self.core.stores.interrupted(job, why))
 
     async def _until_reported(self) -> None:
-        """A coordinator that restarts a job waits until it knows that all workers of this node have ended.
+        """Waits until the other daemons know that this node is draining and its workers have exited.
 
-        If the other daemons did not know that the node drains, they would report it as lost.
+        The coordinator waits for these exits before it restarts a job. Without the drain notice, the daemons would
+        report the node as lost.
         """
         await _until(lambda: not self.core.reports and not self.core.node.stopping)
         await _until(self._sockets.take_leave())

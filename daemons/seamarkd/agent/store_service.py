@@ -1,4 +1,4 @@
-"""The TCPStore service of a job without a keeper. It is a separate process, so that it outlives the workers.
+"""The TCPStore service of a job without a fork server. It is a separate process, so that it outlives the workers.
 
     python -m seamarkd.agent.store_service HOST PORT PARENT
 

@@ -314,7 +314,7 @@ def test_an_agent_with_another_host_s_address_says_so(tmp_path: Path) -> None:
     agent = [str(Path(sys.executable).with_name("seamark-agent"))]
     done = subprocess.run(agent, env=env, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 78
-    assert "agent.host: nobody.invalid is no address of this host" in done.stderr
+    assert "agent.host: nobody.invalid is not an address of this host" in done.stderr
 
 
 def test_a_second_lighthouse_on_the_port_is_refused_and_not_restarted(cluster: Suite) -> None:

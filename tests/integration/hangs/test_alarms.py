@@ -217,7 +217,7 @@ CAUSES = [
     # where it is.
     ("stopped by a signal", "rank 1 is waited for: it ", " is stopped by a signal", "1 step done"),
     ("no visible work", FOUND, "in holds_the_interpreters_lock"),
-    ("works, but took no step", FOUND, "in computes"),
+    ("is busy, but took no step", FOUND, "in computes"),
 ]
 
 

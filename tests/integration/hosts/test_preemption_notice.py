@@ -102,7 +102,7 @@ def test_a_file_drains_the_node_and_ends_its_agent(start: Callable[[str], Suite]
         wait_for("its checkpoint", (tmp_path / "asked").exists)
         wait_for("its exit", lambda: "exited: agent-0 (exit status 143; expected)" in supervisord.read_text())
         log = (one.state / "log" / "agent-0.log").read_text()
-        assert f"preemption notice {tmp_path}/notice: reclaimed at noon: this agent ends its workers and itself" in log
+        assert f"preemption notice {tmp_path}/notice: reclaimed at noon: this agent stops its workers and exits" in log
         wait_for("the job to wait", lambda: "waits for 1 node " in run.text())
         assert one.programs()["agent-0"].pid == 0, "143 is an end that is meant"
         (tmp_path / "notice").unlink()

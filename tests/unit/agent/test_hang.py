@@ -256,7 +256,7 @@ def test_by_default_a_rank_that_takes_no_step_is_idle_unless_it_works() -> None:
     assert worker.said == []
     worker.go(1.5)
     assert worker.verdicts[0] == "idle"
-    assert "it works, but took no step" in worker.said[0][2]
+    assert "it is busy, but took no step" in worker.said[0][2]
 
 
 def test_an_idle_verdict_is_repeated_before_it_expires() -> None:

@@ -73,7 +73,7 @@ def test_native_code_that_keeps_the_interpreters_lock_is_found_in_the_users_code
         text, whereabouts = describe(way, 3, ["2 steps done"])
         assert "in hangs" in text
         assert whereabouts.rank == 3
-        assert "keeps the interpreter's lock" in whereabouts.seen
+        assert "holds the GIL" in whereabouts.seen
         assert whereabouts.seen.endswith("2 steps done")
         child.send_signal(signal.SIGSTOP)
         os.waitpid(child.pid, os.WUNTRACED)

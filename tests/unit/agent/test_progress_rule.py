@@ -48,7 +48,7 @@ def test_the_verdict_names_the_limit_that_was_exceeded() -> None:
     assert idle is not None
     assert works_on is not None
     assert "no visible work for 61.0 s (60 s are allowed)" in idle.text
-    assert "it works, but took no step for 3601.0 s (3600 s are allowed)" in works_on.text
+    assert "it is busy, but took no step for 3601.0 s (3600 s are allowed)" in works_on.text
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
-"""Answers questions about the logs of this node's jobs. A thread of its own reads the files, so that a slow disk delays
-no heartbeat."""
+"""Serves requests to list and read the logs of this node's jobs.
+
+A dedicated thread reads the files, so that a slow disk does not delay heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,11 @@ from seamarkd.agent.host.log_directories import find_log_directory
 from seamarkd.agent.host.log_reading import list_logs, read_piece
 
 WAITING = 64
-"""Questions that wait for the thread. Further ones are dropped, and come again."""
+"""Maximum number of queued log requests. Further requests are dropped, and their sender retries them."""
 
 
 class LogAnswers:
-    """Answers one question after the other.
+    """Serves log requests in order on a background thread.
 
     Args:
         node: this node's name.
@@ -37,7 +39,7 @@ class LogAnswers:
         self._thread: threading.Thread | None = None
 
     def ask(self, question: ListLogs | ReadLog) -> None:
-        """Answers as soon as the earlier questions are answered."""
+        """Queues a log request, or drops it if the queue is full."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="seamark-log-answers", daemon=True)
             self._thread.start()
@@ -45,7 +47,7 @@ class LogAnswers:
             self._questions.put_nowait(question)
 
     def close(self) -> None:
-        """Answers nothing more. It does not wait for a disk that does not answer."""
+        """Asks the background thread to exit, without waiting for a read that may be blocked on the disk."""
         with suppress(queue.Full):
             self._questions.put_nowait(None)
 
@@ -59,7 +61,10 @@ class LogAnswers:
 
 
 def answer_to(question: ListLogs | ReadLog, find: Callable[[], Path | None], node: str) -> LogList | LogPiece:
-    """The answer of a node. ``find`` returns the log directory of the job; None if the job never ran here."""
+    """Builds this node's reply to a log request.
+
+    ``find`` returns the job's log directory, or None if the job never ran here.
+    """
     number, job = question.request, question.job
     try:
         directory = find()

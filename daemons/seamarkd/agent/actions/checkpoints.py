@@ -1,10 +1,12 @@
-"""Finds a job's newest complete checkpoint, of any program: later restarts count against a full budget again.
+"""Finds a job's newest complete checkpoint, whichever library wrote it. A new checkpoint resets the restart budget.
 
-The agent looks when a restart is charged, on a thread, because a file system may not answer. It only reads.
+The agent scans the directory when a restart is charged to the budget. The scan is read-only and runs on a thread,
+because the file system may hang.
 
-The content of a file decides, not its name: ``torch.save`` (and Lightning) write an archive with a table at its end,
-and safetensors give their length in the first bytes. A checkpoint of several files is complete when its last file is
-there (``LAST_FILES``). Logs and caches don't count."""
+A single file is judged by its content, not its name: ``torch.save`` (and Lightning) write a zip archive that ends with
+a directory, and a safetensors header gives the file's length. A multi-file checkpoint is complete when the file that is
+written last exists (``LAST_FILES``). Logs and caches are ignored.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from seamark.protocol.messages import JobProgress
 from seamarkd.agent.actions.running_jobs import RunningJobs
 
 PATIENCE = 5.0
-"""Seconds that a job's restart waits for its checkpoint directory."""
+"""Maximum seconds that a job's restart waits for the scan of its checkpoint directory."""
 
 
 class CheckpointNews:
@@ -43,7 +45,7 @@ class CheckpointNews:
         self._looking: dict[str, asyncio.Future[None]] = {}
 
     async def look(self, job: str) -> None:
-        """Looks for the job's newest checkpoint. A call during a look waits for that one."""
+        """Scans for the job's newest checkpoint and reports it. Concurrent calls share one scan."""
         directory = self._directory(job) if self._jobs.get(job) is not None else ""
         if not directory:
             return
@@ -70,12 +72,12 @@ class CheckpointNews:
 
 
 MAX_DEPTH = 4
-"""Levels of directories: runs, versions, steps and ranks may have one each."""
+"""Maximum directory depth to scan. Runs, versions, steps and ranks may each add a level."""
 MAX_ENTRIES = 100_000
 MAX_TRIED = 1_000
-"""How many files are opened, newest first."""
+"""Maximum number of candidate files to open, newest first."""
 IGNORED = re.compile(r"cache|^tmp|\.tmp$|\.incomplete$|^\.git$|^__pycache__$", re.IGNORECASE)
-"""Names that no complete checkpoint has."""
+"""Matches the names of caches, temporary files and other entries that the scan skips."""
 LAST_FILES = (
     (re.compile(r"^checkpoint-\d+$"), "trainer_state.json"),
     (re.compile(r"^checkpoint_\d+$"), "random_states_0.pkl"),
@@ -86,21 +88,21 @@ DISTRIBUTED = ".metadata"
 ARCHIVE, PICKLE, ARCHIVE_END = b"PK\x03\x04", b"/data.pkl", b"PK\x05\x06"
 ARCHIVE_END_BYTES = 22
 LONGEST_HEADER = 100_000_000
-"""Bytes; that is safetensors' own limit."""
+"""Maximum size of a safetensors header in bytes, as defined by safetensors itself."""
 
 
 class Found(NamedTuple):
     """A file that may be a checkpoint, or the last file of one."""
 
     finished_at: float
-    """Seconds since 1970."""
+    """The file's modification time as a Unix timestamp."""
     path: str
     proven: bool
     """Whether the file's name identifies it as the last file of a checkpoint."""
 
 
 def newest_checkpoint(directory: Path) -> float | None:
-    """When the newest complete checkpoint was finished, in seconds since 1970; None if there is none.
+    """Returns the Unix time at which the newest complete checkpoint was finished, or None if there is none.
 
     Args:
         directory: the job's checkpoints, each a file or a directory. It may be missing.

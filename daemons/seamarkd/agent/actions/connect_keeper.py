@@ -1,4 +1,4 @@
-"""Connects an agent to a keeper: to a new one, or to one that an earlier agent started."""
+"""Starts a fork server (keeper), or connects to one that an earlier agent started."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from seamarkd.common.worker_exits import exit_cause
 
 KEEPER = Path(__file__).parents[1] / "keeper" / "__main__.py"
 READY_TIMEOUT = 180.0
-"""Seconds. Importing torch from a slow network file system can take a minute."""
+"""Seconds to wait for a fork server to start. Importing torch from a slow network file system can take a minute."""
 CONNECT_INTERVAL = 0.01
 SIGHUP_INTERVAL = 0.5
 LOG_TAIL_CHARACTERS = 2000
@@ -52,27 +52,27 @@ async def start_keeper(
     code_directory: str = "",
     stdin: bool = False,
 ) -> KeeperClient:
-    """Starts a keeper, which outlives this process.
+    """Starts a fork server, which outlives this process.
 
     Args:
         python: the job's interpreter.
-        socket_path: where the keeper listens, in a directory of mode 0700.
+        socket_path: where the fork server listens, in a directory of mode 0700.
         job: the job's name.
         env: the job's environment. If a worker needs another value of a variable that is read when a program starts
             (``PYTHONPATH``, ``LD_LIBRARY_PATH``, ...), it is started by exec instead of fork.
         cwd: the job's working directory.
-        log: the file to which the keeper's own output is appended.
+        log: the file to which the fork server's own output is appended.
         epoch: this agent's epoch.
         on_exited, on_closed: as for ``KeeperConnection``. A new connection repeats the exits that no agent has
             acknowledged.
-        linger: seconds without an agent after which the keeper ends all processes and itself; None: never.
-        preload: the modules to import before workers start; None: the keeper's own list.
-        code_directory: for the job's copy of Seamark. If the copy is there already, the keeper is started from it.
-        stdin: the keeper gets the standard input of this process, for one of its workers.
+        linger: seconds without an agent after which the fork server ends all processes and itself; None: never.
+        preload: the modules to import before workers start; None: the fork server's own list.
+        code_directory: for the job's copy of Seamark. If the copy is there already, the fork server is started from it.
+        stdin: the fork server gets the standard input of this process, for one of its workers.
 
     Raises:
-        KeeperError: the keeper could not be started, or was not ready in time. The code is "killed" if another process
-            has killed it; then another try may succeed.
+        KeeperError: the fork server could not be started, or was not ready in time. The code is "killed" if another
+            process has killed it; then another try may succeed.
     """
     copied = program_in(code_directory)
     program = copied if code_directory and os.path.exists(copied) else str(KEEPER)
@@ -93,7 +93,7 @@ async def start_keeper(
                 start_new_session=True,
             )
     except OSError as error:
-        raise KeeperError("spawn", f"can't start a keeper with {python} in {cwd}: {explained(error)}") from error
+        raise KeeperError("spawn", f"can't start the fork server with {python} in {cwd}: {explained(error)}") from error
     try:
         async with asyncio.timeout(READY_TIMEOUT):
             sock = await _connect_to_child(process, socket_path, log)
@@ -108,7 +108,7 @@ async def start_keeper(
             raise _ended_at_start(process.returncode, log)
     except TimeoutError:
         _kill_child(process)
-        raise KeeperError("timeout", f"the keeper of {job} was not ready after {READY_TIMEOUT:g} s") from None
+        raise KeeperError("timeout", f"the fork server of job {job} was not ready after {READY_TIMEOUT:g} s") from None
     except BaseException:
         _kill_child(process)
         raise
@@ -123,25 +123,25 @@ async def find_keeper(
     on_closed: Callable[[str], None],
     timeout: float = READY_TIMEOUT,
 ) -> KeeperClient:
-    """Connects to a living keeper, which may still import modules.
+    """Connects to a running fork server, which may still be importing modules.
 
     Args:
-        socket_path: where the keeper listens.
-        process: the keeper's process, if it is known. If the socket was removed and this process lives, the agent tells
-            it to create the socket again.
-        epoch: this agent's epoch. Keepers refuse an agent whose epoch is lower than that of an earlier one.
+        socket_path: where the fork server listens.
+        process: the fork server's process, if it is known. If the socket was removed and this process lives, the agent
+            tells it to create the socket again.
+        epoch: this agent's epoch. Fork servers refuse an agent whose epoch is lower than that of an earlier one.
         on_exited, on_closed: as for ``start_keeper``.
-        timeout: seconds until the keeper has to listen, and then to answer.
+        timeout: seconds until the fork server has to listen, and then to answer.
 
     Raises:
-        KeeperError: no keeper listens, or it refused, or it did not answer and was killed.
+        KeeperError: no fork server listens, or it refused, or it did not answer and was killed.
     """
     try:
         sock = _connect(socket_path)
     except OSError as error:
         found = None if process is None else await _make_listen(process, socket_path, timeout)
         if found is None:
-            raise KeeperError("closed", f"no keeper answers on {socket_path}: {error.strerror}") from error
+            raise KeeperError("closed", f"no fork server answers on {socket_path}: {error.strerror}") from error
         sock = found
     connection = KeeperConnection(sock, on_exited, on_closed)
     try:
@@ -190,7 +190,10 @@ async def _connect_to_child(process: subprocess.Popen[bytes], socket_path: str, 
 
 
 async def _make_listen(keeper: ProcessId, socket_path: str, timeout: float) -> socket.socket | None:
-    """Tells a living keeper to create its socket again, and connects. None if it has ended, or had to be killed."""
+    """Sends SIGHUP to make a fork server recreate its socket, then connects to it.
+
+    Returns None if the fork server has exited, or was killed because it did not listen within ``timeout`` seconds.
+    """
     try:
         pidfd = pidfd_open(keeper.pid)
     except OSError:
@@ -229,12 +232,12 @@ def _ended_at_start(status: int, log: str) -> KeeperError:
     tail = Path(log).read_text(errors="replace")[-LOG_TAIL_CHARACTERS:].strip()
     output = f": {tail}" if tail else f"; {log} is empty"
     if status < 0:
-        return KeeperError("killed", f"the keeper was {exit_cause(status).text} while it started{output}")
-    return KeeperError("spawn", f"the keeper ended at its start with status {status}{output}")
+        return KeeperError("killed", f"the fork server was {exit_cause(status).text} while it started{output}")
+    return KeeperError("spawn", f"the fork server exited during startup with status {status}{output}")
 
 
 def _kill_child(process: subprocess.Popen[bytes]) -> None:
-    """Kills a keeper, and reaps it when it has ended. On a file system that hangs, this can take for ever."""
+    """Kills a fork server and reaps it asynchronously, because it may never exit if a file system hangs."""
     if process.poll() is not None:
         return
     process.kill()

@@ -1,9 +1,9 @@
-"""Sees the death of a worker as early as the kernel allows.
+"""Detects the death of a worker as early as the kernel allows.
 
 The kernel reports the exit of a process only after it has freed the memory. The threads end before that. So the watch
 waits for the process, and for the canary threads that the worker's progress page names. The end of a thread alone
 proves nothing, because an exec ends threads too. The watch then checks the kernel's flags of the process. It does not
-reap the process: the keeper does, and reports the exit status.
+reap the process: the fork server does, and reports the exit status.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ _thread_pidfds_missing = False
 
 
 def is_dying(pid: int, pidfd: int) -> bool:
-    """Whether the process exits or has ended. The pidfd tells it from a later process with the same id."""
+    """Whether the process is exiting or has exited. The pidfd guards against PID reuse."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(0)) or processes.is_dying(pid)
 
 
 class DeathWatch:
-    """Watches one worker, and calls back once when it is sure to die.
+    """Monitors one worker and calls ``on_death`` once, as soon as the worker is certain to die.
 
     Args:
         pid: the worker's process id.
@@ -62,7 +62,7 @@ class DeathWatch:
         self._on_death = on_death
         self._loop = asyncio.get_running_loop()
         self._canaries: dict[int, int] = {}
-        """By thread id: the thread's pidfd; -1 once it is not watched any more."""
+        """Maps each canary's thread ID to its pidfd, or to -1 once the thread is no longer monitored."""
         self._timer: asyncio.TimerHandle | None = None
         self._warned = False
         self._closed = False
@@ -86,10 +86,10 @@ class DeathWatch:
             return b""
 
     def arm(self) -> bool:
-        """Watches the canaries that the page names by now. Returns whether any canary is watched.
+        """Starts monitoring the canary threads listed in the progress page. Returns whether any is monitored.
 
-        Call it at every look at the page: a worker names its canaries some time after its start, and new ones after an
-        exec.
+        Call this whenever the page is polled: a worker registers its canaries some time after it starts, and registers
+        new ones after an exec.
         """
         if self._closed:
             return False
@@ -99,7 +99,7 @@ class DeathWatch:
         return any(fd >= 0 for fd in self._canaries.values())
 
     def close(self) -> None:
-        """Ends the watch without a call of ``on_death``."""
+        """Stops monitoring the worker without calling ``on_death``."""
         if self._closed:
             return
         self._closed = True
@@ -126,8 +126,8 @@ class DeathWatch:
                 raise
             _thread_pidfds_missing = True
             log.warning(
-                "this kernel has no pidfd for a thread (Linux 6.9 has): "
-                "the agent sees the death of a worker only after its memory was freed"
+                "this kernel has no pidfd for a thread (added in Linux 6.9): the agent detects the death of a "
+                "worker only after its memory has been freed"
             )
             return
         # Checked after the pidfd was opened: from then on the pidfd can't stand for a later thread with this id.

@@ -1,10 +1,10 @@
-"""Whether a worker visibly works: its threads and child processes use the processor, or it uses its disk or new memory.
+"""Decides whether a worker is active, from its CPU time (including child processes), disk I/O and page faults.
 
-Processor time proves nothing about a thread that may wait in a loop. On a GPU these are the main thread and the threads
-of the backward pass: the driver spins until a collective ends, even if it never does. In native code that holds the
-interpreter's lock, it can be any thread. For such threads new memory counts instead, which a worker needs while it
-loads a file. The worker itself reports a main thread in an endless Python loop (``hangs/endless_loops.py``), for
-which new memory proves nothing either.
+CPU time is ignored for threads that may be busy-waiting. On a GPU these are the main thread and the autograd threads:
+the driver spins until a collective completes, even if it never does. While native code holds the GIL, any thread may be
+spinning. In these cases page faults count instead, since a worker allocates memory while it loads a file. The worker
+itself reports when its main thread is in an infinite Python loop (``hangs/endless_loops.py``); then page faults are
+ignored too.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from seamark._worker.hangs.thread_times import autograd_threads, spent, thread_t
 from seamark._worker.progress import ProgressPage
 from seamarkd.agent.keeper.base.processes import stat_fields
 
-# Each use counts as work from a rate (for each second) and a least amount on.
+# Usage of a resource counts as work if it reaches both a rate per second and a minimum amount.
 WORKING_SHARE = 0.003
 """The fraction of one CPU that counts as work. The threads of an idle worker use less than 0.001."""
 LEAST_WORK = 0.005
@@ -27,17 +27,17 @@ CHILDREN_SHARE = 0.01
 LEAST_CHILDRENS_WORK = 0.05
 DISK_RATE = 4_096
 LEAST_DISK = 65_536
-"""Bytes. A line in a log is no work."""
+"""Minimum bytes of disk I/O that count as work. Writing a log line must not count."""
 FAULT_RATE = 10
 LEAST_FAULTS = 100
-"""Pages. A worker that waits in a loop takes none."""
+"""Minimum number of page faults that count as work. A busy-waiting worker causes none."""
 
 
 class Use(NamedTuple):
-    """What a worker has used of its host since its start."""
+    """A worker's cumulative resource usage since it started."""
 
     threads: dict[int, float]
-    """Seconds of processor time, by thread."""
+    """CPU seconds used by the worker, by thread."""
     children: dict[int, float]
     """CPU seconds used by the worker's child processes, by thread."""
     disk: int
@@ -48,12 +48,12 @@ class Use(NamedTuple):
 
 
 def works(seconds: float, before: Use, after: Use, spinning: Collection[int] = ()) -> bool:
-    """Whether a worker has worked between two looks.
+    """Whether a worker was active between two samples of its resource usage.
 
     Args:
-        seconds: the time between them.
-        before, after: what the worker had used.
-        spinning: the threads that may wait in a loop.
+        seconds: the time between the samples.
+        before, after: the two samples.
+        spinning: the threads that may be busy-waiting.
     """
     threads = {thread: used for thread, used in after.threads.items() if thread not in spinning}
     return (
@@ -66,7 +66,7 @@ def works(seconds: float, before: Use, after: Use, spinning: Collection[int] = (
 
 
 class Effort:
-    """Compares what one worker uses from look to look."""
+    """Samples one worker's resource usage to tell whether the worker is active."""
 
     def __init__(self, pid: int, page: ProgressPage) -> None:
         self._pid = pid
@@ -76,7 +76,7 @@ class Effort:
         self._signs = self._turns = self._moves = -1
 
     def has_worked(self, now: float) -> bool:
-        """Whether the worker has worked since the last call that returned True. The first call does."""
+        """Whether the worker was active since the last call that returned True. The first call returns True."""
         page = self._page
         locked = page.turns == self._turns != 0
         in_native_code = page.signs == self._signs

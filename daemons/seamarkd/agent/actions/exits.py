@@ -1,4 +1,4 @@
-"""Exits of workers and stores: each is reported to the agent's rules once, with its status and the end of its log."""
+"""Reports each exit of a worker or TCPStore server to the agent's rules once, with exit status and log tail."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ log = logging.getLogger(__name__)
 
 
 class Exits:
-    """The exits of one node's processes.
+    """Handles the exits of this node's workers and TCPStore servers.
 
     Args:
-        context: the agent's shared parts.
+        context: the agent's shared state.
         oom_kills: whether the kernel has killed a process for lack of memory.
         news: tells the coordinator about new checkpoints, which restore the job's restart budget.
         errors: the file to which a worker may write the exception that ends it.
@@ -45,7 +45,7 @@ class Exits:
         self._errors = errors
 
     def exited(self, job: str, ended: ProcessInfo) -> None:
-        """The keeper, or the agent's own watch of an orphan, reports an exit; perhaps not for the first time."""
+        """Handles an exit reported by the fork server or an ``Orphan``. An exit may be reported repeatedly."""
         running = self._jobs.get(job)
         if running is None or ended.status is None:
             return
@@ -109,7 +109,7 @@ class Exits:
         )
 
     def unseen(self, job: str, worker: Worker) -> None:
-        """A worker ended while neither its keeper nor an agent was there."""
+        """Reports a worker that exited while neither its fork server nor an agent was running."""
         status = UNKNOWN_STATUS if worker.status is None else worker.status
         path = self._jobs[job].logs.pop(worker.incarnation, None)
         error = take_error(self._errors(job, worker.incarnation))
@@ -125,7 +125,7 @@ class Exits:
         return [f"its log can't be read, because {path.parent} does not answer"]
 
     async def acknowledge(self, job: str, slot: str, incarnation: str) -> None:
-        """Tells the keeper that it can forget this exit."""
+        """Tells the fork server that it can forget this exit."""
         running = self._jobs.get(job)
         if running is None or running.ending:
             return
@@ -138,7 +138,7 @@ class Exits:
                 raise
 
     def watch_orphan(self, job: str, running: RunningJob, handle: ProcessHandle) -> None:
-        """Watches a process that has no keeper."""
+        """Monitors a process directly for its exit, because its fork server is gone."""
         incarnation = handle.process.incarnation
 
         def exited(status: int) -> None:
@@ -150,7 +150,7 @@ class Exits:
         running.orphans[incarnation] = Orphan(handle, exited)
 
     def watch_orphans(self, job: str, running: RunningJob) -> None:
-        """Watches all processes of a job: its keeper was killed."""
+        """Monitors all of a job's processes directly, after the job's fork server was killed."""
         living = [worker.handle for worker in running.workers.values()]
         living += [running.store_handle] if running.store_handle is not None else []
         for handle in living:

@@ -1,9 +1,10 @@
-"""Finds workers that hang, and writes the stacks of those that can't say where they are.
+"""Detects hung workers and dumps the stack traces of workers that cannot do so themselves.
 
-A worker that still answers writes its stacks by itself. One whose native code keeps the interpreter's lock has a signal
-handler in C for this (``_worker/hangs/stacks.py``); while a thread runs Python, that handler could end the process.
-For all others the agent reads what ``/proc`` says. It leaves a worker alone that a signal or a debugger has stopped.
-All this runs on its own thread, and takes ``PATIENCE`` seconds at most."""
+A responsive worker writes its own stack traces. If native code holds the GIL, the agent triggers a C signal handler in
+the worker (``_worker/hangs/stacks.py``); that handler could crash the process while a thread is running Python. In all
+other cases the agent reads ``/proc``. A worker stopped by a signal or a debugger is not signaled. The inspection runs
+on a separate thread, and the agent waits at most ``PATIENCE`` seconds for it.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +37,10 @@ log = logging.getLogger(__name__)
 PATIENCE = 0.3
 DUMP_TIMEOUT = 0.2
 LOCKED_AFTER = 2.0
-"""Seconds after which the worker's monitor thread is blocked. It runs once a second."""
+"""Seconds without activity after which the worker's monitor thread, which runs once a second, counts as blocked."""
 LOOK_AGAIN = 0.002
 PAUSE = 0.02
-"""Seconds without a new line after which the stacks are complete."""
+"""Seconds without new output after which a stack dump counts as complete."""
 MOST_CALLS = 20
 MOST_BYTES = 1 << 20
 STDERR = 2
@@ -47,7 +48,7 @@ NO_ANSWER = "does not answer, and the job hangs"
 
 
 class HangFinder:
-    """Looks at the workers' progress pages, and at the stacks of those that hang.
+    """Checks the workers' progress pages for hangs and collects stack traces from hung workers.
 
     Args:
         core: the agent's rules.
@@ -63,13 +64,12 @@ class HangFinder:
     ) -> None:
         self._core, self._perform, self._spawn = core, perform, spawn
         self._silent: dict[str, tuple[int, float]] = {}
-        """Workers that have not reacted to a hang: the count of their monitor thread's turns, and when it last
-        changed."""
+        """For each worker that has not reacted to a hang: its monitor thread's loop count, and when that changed."""
 
     def look(
         self, job: str, incarnation: str, pid: int, watch: WorkerWatch, launched: LaunchedRanks | None = None
     ) -> None:
-        """Has a worker interrupted or ended if it hangs. Call it a few times a second."""
+        """Checks one worker and interrupts or terminates it if it hangs. Call this a few times per second."""
         now = time.monotonic()
         sessions = self._core.sessions
         hang = watch.look(now, sessions.failed_iteration(job)) or (launched.look(now) if launched else None)
@@ -98,7 +98,7 @@ class HangFinder:
     async def _end(
         self, job: str, incarnation: str, pid: int, page: ProgressPage, hang: Hang, launched: LaunchedRanks | None
     ) -> None:
-        """Ends a worker, after its log says where it was."""
+        """Writes a hung worker's stack traces to its log, then terminates the worker."""
         found = self._core.node.find(job, incarnation)
         if found is not None:
             # Set first: the worker may end in any way from now on.
@@ -113,7 +113,10 @@ class HangFinder:
     async def ask_where(
         self, job: str, incarnation: str, pid: int, page: ProgressPage, why: str, *, stopped: bool = False
     ) -> None:
-        """Has a worker say where it is. If it can't, this agent writes ``why`` and what it sees to the worker's log."""
+        """Requests stack traces from a worker.
+
+        If the worker does not respond, the agent inspects it and writes ``why`` and its findings to the worker's log.
+        """
         # ValueError: the worker has ended, and its page is closed.
         with contextlib.suppress(ValueError):
             locked = not stopped and await self._ask(job, incarnation, page)
@@ -133,7 +136,7 @@ class HangFinder:
                 await asyncio.sleep(PATIENCE)
 
     async def _ask(self, job: str, incarnation: str, page: ProgressPage, launched_rank: str = "") -> bool:
-        """Asks the worker where it is. True if even its monitor thread is blocked."""
+        """Asks a worker to report its stack. Returns True if even the worker's monitor thread is blocked."""
         sessions, iteration, turns = self._core.sessions, page.watched_iteration, page.turns
         found = self._core.node.find(job, incarnation)
         if found is None or sessions.is_explained(incarnation, iteration):
@@ -152,13 +155,13 @@ class HangFinder:
     async def _explain(
         self, job: str, incarnation: str, pid: int, page: ProgressPage, why: str, *, locked: bool, rank: int = -1
     ) -> None:
-        """Writes a rank's stacks to its log and reports where it is, once in an iteration.
+        """Writes a rank's stack traces to its log and reports its location, at most once per iteration.
 
         Args:
             job, incarnation, pid, page: which worker.
             why: the reason, for users.
             locked: no thread runs Python there, so the signal handler is safe.
-            rank: that of a launcher's rank; -1 for the worker's own.
+            rank: the rank of a process started by a launcher, or -1 for the worker itself.
         """
         iteration = page.watched_iteration
         found = self._core.node.find(job, incarnation)
@@ -201,8 +204,7 @@ class HangFinder:
 
 
 class Way(NamedTuple):
-    """How to get the stacks of a process: the signal, its descriptor of the file, and the thread that gets the
-    signal."""
+    """How to trigger a stack dump: the process, the signal, the dump file's descriptor, and the thread to signal."""
 
     pid: int
     signum: int
@@ -211,12 +213,12 @@ class Way(NamedTuple):
 
 
 def describe(way: Way, rank: int, known: list[str]) -> tuple[str, Whereabouts]:
-    """The stacks of a process, if it is possible to get them, and where its main thread is.
+    """Returns the stack traces of a process, if available, and the location of its main thread.
 
     Args:
-        way: how to get them.
-        rank: its rank.
-        known: what its progress page says, for users.
+        way: how to trigger the stack dump.
+        rank: the rank of the process.
+        known: user-facing details from its progress page.
     """
     state = _state(way.pid)
     seen = ", ".join([STATES.get(state, "gone"), *_kernel_function(way.pid), *known])
@@ -233,10 +235,10 @@ def describe(way: Way, rank: int, known: list[str]) -> tuple[str, Whereabouts]:
 
 @contextlib.contextmanager
 def log_of(pid: int) -> Iterator[int]:
-    """The process's stderr, to append to; a descriptor of nothing if that is a pipe that has no reader.
+    """Yields a descriptor that appends to a process's stderr, or -1 if it can't be opened (a pipe without a reader).
 
-    If the process does not append to its file (``> file``), its next line would overwrite this text. Then it is this
-    process's own stderr, which is the same file if one launcher has started both.
+    If the process did not open its file in append mode (``> file``), its next line would overwrite the added text. In
+    that case the agent's own stderr is used, which is the same file if one launcher started both.
     """
     path = f"/proc/{pid}/fd/{STDERR}"
     descriptor = -1
@@ -253,7 +255,7 @@ def log_of(pid: int) -> Iterator[int]:
 
 
 def _appends(pid: int) -> bool:
-    """Whether text that another process writes to its stderr stays there."""
+    """Whether text can be appended to the stderr of process ``pid`` without that process overwriting it."""
     if not stat.S_ISREG(os.stat(f"/proc/{pid}/fd/{STDERR}").st_mode):
         return True
     with open(f"/proc/{pid}/fdinfo/{STDERR}") as info:
@@ -262,7 +264,7 @@ def _appends(pid: int) -> bool:
 
 
 def _stacks(way: Way) -> str:
-    """What faulthandler writes in the process; empty if it has no handler."""
+    """Triggers faulthandler in a process and returns the dump, or an empty string if no handler is installed."""
     if not way.signum or not handles(way.pid, way.signum):
         return ""
     try:
@@ -280,7 +282,7 @@ def _stacks(way: Way) -> str:
 
 
 def _written(descriptor: int, start: int) -> str:
-    """The new part of a file, once the main thread's stack is complete. It comes last."""
+    """Reads the dump file from offset ``start``, waiting for the main thread's stack, which is written last."""
     now = changed = time.monotonic()
     end, data = now + DUMP_TIMEOUT, b""
     while now < end and not data.endswith(b" in <module>\n") and not (data and now - changed > PAUSE):
@@ -300,7 +302,7 @@ def _signal_thread(way: Way) -> None:
 def _kernel_function(pid: int) -> list[str]:
     with contextlib.suppress(OSError), open(f"/proc/{pid}/wchan") as file:
         waits = file.read()
-        return [f"the kernel has it in {waits}"] if waits not in ("", "0") else []
+        return [f"waiting in kernel function {waits}"] if waits not in ("", "0") else []
     return []
 
 
@@ -308,8 +310,8 @@ STATES = {
     "T": "stopped by a signal",
     "t": "held by a debugger",
     "D": "waiting for a disk or a device",
-    "R": "in native code that keeps the interpreter's lock, or too busy to answer",
-    "S": "asleep without an answer",
+    "R": "in native code that holds the GIL, or too busy to answer",
+    "S": "sleeping and not responding",
 }
 
 
@@ -321,7 +323,7 @@ def _state(pid: int) -> str:
 
 
 def _kernel_stack(pid: int) -> str:
-    """Where the main thread is in the kernel; most systems show this only to root."""
+    """Returns the main thread's kernel stack, or an empty string. Most systems show it only to root."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/stack") as file:
         return file.read()
     return ""

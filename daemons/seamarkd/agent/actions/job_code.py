@@ -1,7 +1,8 @@
-"""Tells the coordinator which code the jobs run here, and holds back workers whose Seamark is not that of their job.
+"""Reports which code this node's jobs run, and holds back workers whose Seamark version differs from their job's.
 
-A job's keeper normally imports from a copy (``keeper/server/job_code.py``), so its Seamark is accepted once and stays.
-A keeper of an earlier release has no copy: at each fault, the agent looks whether an upgrade has replaced its files.
+A fork server normally imports Seamark from a per-job copy (``keeper/server/job_code.py``), so its code needs to be
+accepted only once. A fork server of an earlier release has no copy, so after each fault the agent checks whether an
+upgrade has replaced its files.
 """
 
 from __future__ import annotations
@@ -23,18 +24,18 @@ from seamarkd.agent.rules.reports import RESEND_INTERVAL
 from seamarkd.agent.rules.state import Job
 
 REPLACED = "replaced"
-"""In place of a digest: new workers would mix the modules that their keeper has loaded with those of an upgrade."""
+"""Placeholder digest meaning that new workers would mix the fork server's loaded modules with upgraded files."""
 LOOK_INTERVAL = 1.0
 FIRST_LOOK = 0.05
-"""Seconds after the start of a worker. It has read its script by then, and does not train yet."""
+"""Seconds from a worker's start to the first source file check. By then it has read its script but is not training."""
 
 
 class CodeChecks:
-    """The code of one node's jobs.
+    """Reports the Seamark digest and the user's source files of this node's jobs to the coordinator.
 
     Args:
-        context: the agent's shared parts.
-        directory: where a job's keeper has the copy of Seamark and the log of the user's files.
+        context: the agent's shared state.
+        directory: where a job's fork server has the copy of Seamark and the log of the user's files.
         tell: sends a message to the coordinator.
     """
 
@@ -45,12 +46,12 @@ class CodeChecks:
         self._directory = directory
         self._tell = tell
         self._coordinator_checks: bool | None = None
-        """False for a coordinator of an earlier release; None until one has answered."""
+        """Whether the coordinator checks job code. False for earlier releases, None until a coordinator replies."""
 
     async def admit(self, name: str, running: RunningJob, keeper: Ready, wanted: Callable[[], bool]) -> None:
-        """Returns when this keeper's workers may join the job, or are not ``wanted`` any more.
+        """Waits until the coordinator accepts this fork server's Seamark code, or ``wanted`` returns False.
 
-        The coordinator does not answer if they may not: it restarts the job with new keepers.
+        If the coordinator rejects the code, it does not reply, but restarts the job with new fork servers.
         """
         job = self._core.node.jobs.get(name)
         if job is None:
@@ -68,7 +69,7 @@ class CodeChecks:
                     await asyncio.wait_for(running.code_accepted.wait(), RESEND_INTERVAL)
 
     def heard(self, message: Message) -> None:
-        """Takes a message of the coordinator."""
+        """Handles the coordinator's ``Welcome`` and ``CodeAccepted`` messages."""
         if isinstance(message, Welcome):
             self._coordinator_checks = message.tell_code
             for name, each in self._jobs.items():
@@ -82,24 +83,27 @@ class CodeChecks:
                 running.code_accepted.set()
 
     def before_sending(self, message: Message) -> None:
-        """Takes a message to another daemon. So the user hears of a changed file before its rank is in a quorum."""
+        """Runs the code checks triggered by an outgoing message.
+
+        This ensures that the user is told about a changed file before the affected rank joins a quorum.
+        """
         if isinstance(message, Join | WorkerExited):
             self.look(message.job)
         elif isinstance(message, MemberFaulted):
             self._tasks.spawn(self._check_after_fault(message.job))
 
     def worker_started(self, name: str) -> None:
-        """A worker without the wrapper sends no message, so the agent looks by itself."""
+        """Schedules a source file check, since a worker without the wrapper sends no message to trigger one."""
         asyncio.get_running_loop().call_later(FIRST_LOOK, self.look, name)
 
     def look_at_all(self) -> float:
-        """Returns the seconds until the next look."""
+        """Checks the source files of all jobs. Returns the seconds until the next check."""
         for name, _ in self._jobs.items():
             self.look(name)
         return LOOK_INTERVAL
 
     def look(self, name: str) -> None:
-        """Reports the user's files if the job's workers have loaded further ones."""
+        """Reports the user's source files to the coordinator if the job's workers have loaded new ones."""
         job, running = self._core.node.jobs.get(name), self._jobs.get(name)
         if job is None or running is None or not self._coordinator_checks:
             return
@@ -125,13 +129,19 @@ class CodeChecks:
         return REPLACED if running.replaced_under == keeper.pid else keeper.code
 
     async def _check_ahead(self, name: str, running: RunningJob) -> None:
-        """Daemons restart after an upgrade. A check only at the fault would let the ranks fail several times."""
+        """Checks whether an upgrade has replaced the Seamark files of an adopted job, before any fault occurs.
+
+        Daemons restart after an upgrade. Checking only after a fault would let the ranks fail several times.
+        """
         job = self._core.node.jobs.get(name)
         if job is not None and running.adopted:
             await self._digest(job, running, (await running.keeper).ready)
 
     async def _check_after_fault(self, name: str) -> None:
-        """Ranks without a copy may fail because they have imported a module of the upgrade, and would fail again."""
+        """Rechecks a job's Seamark code after a fault.
+
+        Ranks without a per-job copy may have failed because they imported an upgraded module, and would fail again.
+        """
         job, running = self._core.node.jobs.get(name), self._jobs.get(name)
         if job is not None and running is not None:
             keeper = await running.keeper

@@ -1,4 +1,4 @@
-"""The answers of a keeper: refusals, and processes with their descriptors."""
+"""Types for the fork server's replies: errors, and processes with their file descriptors."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ STORE_SLOT = "store"
 
 
 class KeeperError(Exception):
-    """A keeper refused a request or could not carry it out.
+    """A fork server refused a request or could not carry it out.
 
     Attributes:
-        code: the keeper's reason, or "timeout", "closed", "spawn" or "killed".
+        code: the fork server's reason, or "timeout", "closed", "spawn" or "killed".
     """
 
     def __init__(self, code: str, sentence: str) -> None:
@@ -30,12 +30,12 @@ class KeeperError(Exception):
 
 
 def was_killed(error: Exception) -> bool:
-    """Whether a keeper was killed while it started, so that another try may succeed."""
+    """Whether a fork server was killed while it started, so that another try may succeed."""
     return isinstance(error, KeeperError) and error.code == "killed"
 
 
 class Ready(Struct, frozen=True):
-    """A keeper's answer to hello.
+    """A fork server's answer to hello.
 
     Attributes:
         modules: the modules that it has imported, and how many seconds each import took.
@@ -58,22 +58,22 @@ class Ready(Struct, frozen=True):
 
 
 class ProcessInfo(Struct, frozen=True):
-    """A process that a keeper has started.
+    """A process that a fork server has started.
 
     Attributes:
         kind: "worker" or "store".
         start_time: as in ``ProcessId``.
         forked: whether it was forked; if not, ``why_exec`` says why.
         forked_at: ``time.monotonic()`` just before the fork. For a standby process: just before it got its task.
-        fork_seconds: how long the keeper was busy with the fork.
+        fork_seconds: how long the fork server was busy with the fork.
         port: the port of a store.
         status: None while the process lives; then its exit code, or minus the number of the signal that ended it.
         core: whether it left a core dump.
-        at: ``time.monotonic()`` when the keeper saw its end.
+        at: ``time.monotonic()`` when the fork server saw its end.
         discarded: whether the job's rank assignment had dropped this worker.
         mark: the mark of all processes that it starts (``keeper.marks``); 0: none.
-        exit_timeout: seconds for which its destructors may stand still.
-        hung: why the keeper has killed it after the end of its script. ``status`` is then that of the script.
+        exit_timeout: seconds for which its destructors may stall.
+        hung: why the fork server has killed it after the end of its script. ``status`` is then that of the script.
         unfinished: some of the files that it had open for writing then.
     """
 
@@ -99,7 +99,7 @@ class ProcessInfo(Struct, frozen=True):
 
     @property
     def id(self) -> ProcessId:
-        """Identifies the process for ever."""
+        """The PID and start time, which identify the process even after its PID is reused."""
         return ProcessId(self.pid, self.start_time)
 
 

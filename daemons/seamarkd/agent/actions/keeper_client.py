@@ -1,4 +1,4 @@
-"""What an agent asks of a keeper: to start, signal, list and stop the processes of a job."""
+"""The agent's client for the fork server, which starts, signals, lists and stops a job's processes."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from seamarkd.agent.keeper.base.requests import Message
 
 REQUEST_TIMEOUT = 10.0
 STOP_TIMEOUT = 15.0
-"""Seconds, beside the grace, until a keeper has to answer a stop."""
+"""Seconds that a fork server has to answer a stop request, in addition to the grace period."""
 
 
 class KeeperClient:
-    """A keeper that answers. All methods raise KeeperError if it refuses, or does not answer in time.
+    """Client for a connected fork server. Requests raise KeeperError if they are refused or time out.
 
     Args:
-        connection: the connection to it.
-        ready: its first answer.
+        connection: the connection to the fork server.
+        ready: the fork server's reply to ``hello``.
     """
 
     def __init__(self, connection: KeeperConnection, ready: Ready) -> None:
         self.connection = connection
         self.ready = ready
         self.unsaved = ""
-        """After a final stop: why the last save may be missing."""
+        """After a final stop: why the emergency checkpoint may be missing."""
 
     async def start_worker(
         self,
@@ -54,7 +54,7 @@ class KeeperClient:
         cpus: Sequence[int] = (),
         stdin: bool = False,
     ) -> ProcessHandle:
-        """Starts a worker, which waits for ``release``. If the keeper is killed before that, the worker ends.
+        """Starts a worker, which waits for ``release``. If the fork server is killed before that, the worker ends.
 
         For the same slot and incarnation, the answer is always the same process. If the answer comes too late or
         without descriptors, the worker is killed.
@@ -63,13 +63,13 @@ class KeeperClient:
             slot: the member that the worker fills.
             incarnation: the id of this process.
             argv: the script and its arguments; with ``module``, the module's name and its arguments.
-            env: the whole environment. The keeper adds OMP_NUM_THREADS, SEAMARK_PROGRESS_FD and SEAMARK_MEMORY_FD.
+            env: the whole environment. The fork server adds OMP_NUM_THREADS, SEAMARK_PROGRESS_FD and SEAMARK_MEMORY_FD.
             cwd: the working directory.
             log: the file to which the worker's output is appended.
             num_threads: the threads of torch and of numpy's linear algebra.
             module: runs the module as ``python -m`` does.
-            cpus: the processors that the worker is bound to; none: all that the keeper has.
-            stdin: the worker gets the keeper's standard input instead of /dev/null.
+            cpus: the CPUs that the worker is bound to; none: all that the fork server has.
+            stdin: the worker gets the fork server's standard input instead of /dev/null.
         """
         return await self._start(
             {
@@ -90,7 +90,7 @@ class KeeperClient:
         )
 
     async def imports(self) -> str | None:
-        """What a worker has imported so far, for ``expect_workers`` on another node; None while it is importing."""
+        """Returns a worker's import log for ``expect_workers`` on another node, or None during an import."""
         fds = (await self.connection.ask({"type": "imports"}, REQUEST_TIMEOUT)).fds
         try:
             return os.pread(fds[0], os.fstat(fds[0]).st_size, 0).decode() if fds else None
@@ -98,7 +98,7 @@ class KeeperClient:
             close_all(fds)
 
     async def expect_workers(self, workers: Sequence[Message], imports: str) -> None:
-        """Forks a standby process for each of these workers, which may come later, and lets it make the imports.
+        """Forks a standby process for each expected worker and has it import the modules in ``imports``.
 
         A worker has ``argv``, ``env``, ``cwd``, ``num_threads``, ``module`` and ``cpus`` as in ``start_worker``.
         """
@@ -117,7 +117,7 @@ class KeeperClient:
     ) -> ProcessHandle:
         """Starts the server of the job's TCPStore, or starts it again on the same host and port.
 
-        The keeper holds the listening socket, so clients can connect while no server runs, and wait.
+        The fork server holds the listening socket, so clients can connect while no server runs, and wait.
 
         Args:
             incarnation: the id of this process.
@@ -159,11 +159,14 @@ class KeeperClient:
         return found
 
     async def acknowledge(self, slot: str, incarnation: str) -> None:
-        """Tells the keeper to forget a process that has ended. Its process group can't be signalled any more."""
+        """Tells the fork server to forget a process that has ended. Its process group can't be signalled any more."""
         await self._ask({"type": "acknowledge", "slot": slot, "incarnation": incarnation})
 
     async def tell_writer(self, **fields: object) -> None:
-        """Sends the request ``writer``. Raises nothing: earlier releases refuse it, and ``stop`` reports the rest."""
+        """Sends a ``writer`` request, which controls the emergency checkpoint writer.
+
+        Errors are ignored: earlier releases refuse the request, and ``stop`` reports any other problem.
+        """
         with contextlib.suppress(KeeperError):
             await self._ask({"type": "writer", **fields})
 
@@ -172,10 +175,10 @@ class KeeperClient:
     ) -> list[int]:
         """Ends all workers and the processes that they left: SIGTERM, and SIGKILL ``grace`` seconds later.
 
-        With ``final`` the store and the keeper end too. If the keeper does not answer then, it is killed, and its
-        workers live on. ``hasty``: it does not wait for the destructors of a worker whose script has failed or left,
-        unless that has children or a file open for writing. ``save``: a final stop writes the newest snapshot to the
-        disk, which may take ``save_timeout`` seconds longer.
+        With ``final`` the store and the fork server end too. If the fork server does not answer then, it is killed, and
+        its workers keep running. With ``hasty``, the fork server does not wait for the destructors of a worker whose
+        script has failed or exited, unless the worker has children or a file open for writing. With ``save``, a final
+        stop saves the newest snapshot, which may take ``save_timeout`` seconds longer.
 
         Returns:
             the ids of processes that even SIGKILL did not end.
@@ -189,7 +192,7 @@ class KeeperClient:
         try:
             pidfd = pidfd_open(self.ready.pid)
         except ProcessLookupError:
-            raise KeeperError("closed", "the keeper has ended already") from None
+            raise KeeperError("closed", "the fork server has already exited") from None
         except OSError:
             # There is no free file descriptor. The end of the connection is almost as good a sign.
             pidfd = None
@@ -197,7 +200,7 @@ class KeeperClient:
             answer = (await self.connection.ask(request, timeout)).message
             left, self.unsaved = list(answer["left"]), answer.get("unsaved", "")
             if not await self._ended(pidfd, timeout):
-                raise KeeperError("timeout", f"the keeper did not end within {timeout:g} s")
+                raise KeeperError("timeout", f"the fork server did not end within {timeout:g} s")
         except KeeperError as error:
             if error.code == "timeout":
                 self._kill(pidfd)

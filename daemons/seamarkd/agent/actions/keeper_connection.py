@@ -1,4 +1,4 @@
-"""The agent's end of a socket to a keeper: requests, their answers, and reports of exits.
+"""The agent's end of a socket to a fork server: requests, their answers, and reports of exits.
 
 The docstring of ``seamarkd.agent.keeper`` lists the messages.
 """
@@ -29,20 +29,20 @@ Answers = asyncio.Queue[Packet]
 
 
 class KeeperConnection:
-    """A connection in the running event loop.
+    """An asyncio connection to a fork server that matches replies to requests.
 
     Args:
         sock: the connected socket.
-        on_exited: called for each exit that the keeper reports. This can happen before the start of that process is
-            answered, because both packets may arrive together.
+        on_exited: called for each exit that the fork server reports. This can happen before the start of that process
+            is answered, because both packets may arrive together.
         on_closed: called once with the reason when the connection is lost, but not after ``close``.
-        child: the keeper, if this process has started it.
+        child: the fork server, if this process has started it.
     """
 
     superseded = False
-    """Whether a newer agent has taken over the keeper."""
+    """Whether a newer agent has taken over the fork server."""
     crashed = False
-    """Whether the keeper ends because of an unexpected exception."""
+    """Whether the fork server ends because of an unexpected exception."""
 
     def __init__(
         self,
@@ -71,14 +71,14 @@ class KeeperConnection:
         """Sends a request and returns its answer.
 
         Raises:
-            KeeperError: the keeper refused, or did not answer within ``timeout`` seconds.
+            KeeperError: the fork server refused, or did not answer within ``timeout`` seconds.
         """
         with self.request(request) as answers:
             return await next_answer(answers, request, timeout)
 
     @contextlib.contextmanager
     def request(self, request: Message) -> Iterator[Answers]:
-        """Sends a request. Answers that are not taken within the context are dropped."""
+        """Sends a request and yields a queue of its replies. Unread replies are dropped when the context exits."""
         if self._why_closed:
             raise KeeperError("closed", self._why_closed)
         self._last_id += 1
@@ -101,13 +101,13 @@ class KeeperConnection:
                 close_all(answers.get_nowait().fds)
 
     def expect_close(self) -> None:
-        """The keeper will end: ``on_closed`` is not called for that."""
+        """Disables ``on_closed``, because the connection is about to be closed on purpose."""
         self._on_closed = lambda _: None
 
     def close(self) -> None:
-        """Closes the connection. The keeper and its processes live on, for as long as the keeper waits for an agent."""
+        """Closes the connection. The fork server and its children keep running until its linger time expires."""
         self.expect_close()
-        self._lose("the agent has closed the connection to the keeper")
+        self._lose("the agent has closed the connection to the fork server")
 
     def _send(self) -> None:
         while self._unsent:
@@ -117,7 +117,7 @@ class KeeperConnection:
                 self._loop.add_writer(self.socket, self._send)
                 return
             except OSError as error:
-                self._lose(f"can't write to the keeper: {error.strerror}")
+                self._lose(f"can't write to the fork server: {error.strerror}")
                 return
             self._unsent.popleft()
         self._loop.remove_writer(self.socket)
@@ -131,10 +131,10 @@ class KeeperConnection:
             except BlockingIOError:
                 return
             except OSError as error:
-                self._lose(f"can't read from the keeper: {error.strerror}")
+                self._lose(f"can't read from the fork server: {error.strerror}")
                 return
             if size == 0:
-                self._lose("the keeper closed the connection")
+                self._lose("the fork server closed the connection")
                 return
             self._dispatch(Packet(json.loads(self._buffer[:size]), descriptors(ancillary)))
 
@@ -144,7 +144,7 @@ class KeeperConnection:
             self._on_exited(convert(message, ProcessInfo))
         elif message["type"] == "superseded":
             self.superseded = True
-            self._lose(f"an agent of epoch {message['epoch']} has taken over the keeper")
+            self._lose(f"an agent of epoch {message['epoch']} has taken over the fork server")
         elif message.get("code") == "unexpected":
             self.crashed = True
             self._lose(f"{message['error']}; keeper.log, beside the logs of the ranks, has the traceback")
@@ -174,7 +174,7 @@ async def next_answer(answers: Answers, request: Message, timeout: float) -> Pac
         async with asyncio.timeout(timeout):
             packet = await answers.get()
     except TimeoutError:
-        sentence = f"the keeper did not answer {request['type']!r} within {timeout:g} s"
+        sentence = f"the fork server did not answer {request['type']!r} within {timeout:g} s"
         raise KeeperError("timeout", sentence) from None
     if packet.message["type"] == "error":
         raise KeeperError(packet.message["code"], packet.message["error"])

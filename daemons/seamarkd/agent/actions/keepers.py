@@ -1,4 +1,4 @@
-"""The keepers of a node's jobs: started, found again, and replaced when they are killed."""
+"""Starts the fork servers (keepers) of a node's jobs, reconnects to them, and replaces any that are killed."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from seamarkd.config.slots import AgentGpus, first_set
 log = logging.getLogger(__name__)
 
 SPAWN_AGAIN = 1.0
-"""Seconds until a keeper that was killed while it started is started again."""
+"""Seconds until a fork server that was killed while it started is started again."""
 
 
 class Keepers:
-    """The keepers of one agent.
+    """Manages one agent's fork servers, one per job.
 
     Args:
-        context: the agent's shared parts.
-        exits: handles the exits that keepers report.
-        directory: where the keepers listen, mode 0700.
-        epoch: rises with every start of this agent; keepers obey the highest.
-        linger: seconds that a keeper waits for another agent when this one is gone; None: for ever.
-        leftovers: processes without a record, which have to end before a job's first keeper starts.
+        context: the agent's shared state.
+        exits: handles the exits that fork servers report.
+        directory: where the fork servers listen, mode 0700.
+        epoch: rises with every start of this agent; fork servers obey the highest.
+        linger: seconds that a fork server waits for another agent when this one is gone; None: forever.
+        leftovers: processes without a record, which have to end before a job's first fork server starts.
         gpus: the agent's GPUs.
-        code_directory: where a job's keepers have its copy of Seamark.
-        stdin: the keepers get the standard input of this process.
+        code_directory: where a job's fork servers have its copy of Seamark.
+        stdin: the fork servers get the standard input of this process.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Keepers:
         """Returns the environment of one of the given job's workers."""
 
     def of(self, job: str) -> RunningJob:
-        """The job with its keeper. Starts the keeper if there is none."""
+        """Returns the job's ``RunningJob``, starting a fork server if the job has none."""
         running = self._jobs.get(job)
         if running is None:
             socket = str(self._directory / f"keeper-{secrets.token_hex(3)}")
@@ -81,30 +81,30 @@ class Keepers:
         return running
 
     def process_of(self, record: JobRecord) -> ProcessId:
-        """The process of the keeper that an earlier agent started for this job."""
+        """The process of the fork server that an earlier agent started for this job."""
         return self._leftovers.keeper_at(record.keeper_socket, record.keeper_process)
 
     def find(self, job: str, socket: str, process: ProcessId, timeout: float) -> asyncio.Task[KeeperClient]:
-        """Connects to a keeper that an earlier agent started; ``timeout``: seconds until it has to answer."""
+        """Connects to a fork server that an earlier agent started; ``timeout``: seconds until it has to answer."""
         connecting = find_keeper(socket, process=process, timeout=timeout, **self._callbacks(job))
         return self._loop.create_task(connecting)
 
     async def start(self, order: StartKeeper) -> None:
-        """Starts a keeper, which imports torch before workers are needed."""
+        """Starts a fork server, which imports torch before workers are needed."""
         try:
             await self.of(order.job).keeper
         except (KeeperError, OSError) as error:
             self._perform(self._core.stores.failed(order.job, str(error), killed=was_killed(error)))
 
     def replace(self, job: str, running: RunningJob, lost: asyncio.Future[KeeperClient]) -> None:
-        """Starts another keeper, for workers that may have to be replaced."""
+        """Replaces a lost fork server, so that failed workers can still be restarted."""
         if running.keeper is lost and not running.ending and not self._core.spares.is_warm(job):
             running.adopted = False
             running.keeper = self._loop.create_task(self._spawn(job, running.keeper_socket))
             running.keeper.add_done_callback(lambda ended: self._spawned(job, running, ended))
 
     def _spawned(self, job: str, running: RunningJob, ended: asyncio.Future[KeeperClient]) -> None:
-        """Tries again if the new keeper was killed while it started: no other code may be waiting for it."""
+        """Tries again if the new fork server was killed while it started: no other code may be waiting for it."""
         error = None if ended.cancelled() else ended.exception()
         if isinstance(error, KeeperError) and was_killed(error):
             self._loop.call_later(SPAWN_AGAIN, self.replace, job, running, ended)
@@ -162,7 +162,7 @@ class Keepers:
         running = self._jobs.get(job)
         if running is None or running.ending:
             return
-        log.error("job %s: lost the keeper: %s", job, why)
+        log.error("job %s: lost the fork server: %s", job, why)
         if self._core.spares.is_warm(job):
             self._perform(self._core.spares.failed(job))
             return

@@ -1,7 +1,8 @@
-"""Watches the ranks that a launcher below a worker has started. They list their pages in that of the worker.
+"""Monitors ranks started by a launcher inside a worker. They register their progress pages in the worker's page.
 
-To the rest of the job they are one member: it makes the steps of its first rank, hangs if all of them do, and fails
-when one fails. The launcher is not waited for, because it may wait long for the other ranks, or end with code 0.
+The rest of the job sees these ranks as one member, which reports the steps of its lowest rank, hangs if all ranks hang,
+and fails when any rank fails. The agent does not wait for the launcher, which may wait a long time for the other ranks
+or exit with code 0.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ LONGEST_COMMAND = 200
 
 
 class Rank(NamedTuple):
-    """One of them. Its page stays readable after its end."""
+    """A rank started by a launcher. Its progress page remains readable after it exits."""
 
     listed: ListedRank
     pidfd: int
@@ -39,7 +40,7 @@ class LaunchedRanks:
     """Monitors the ranks that a launcher has started under one worker.
 
     Args:
-        pid, pidfd, page: the worker's, which the caller closes.
+        pid, pidfd, page: the worker's process and progress page. The caller closes the descriptors.
         is_ending: whether the worker was asked to end. Then its ranks save, and one may be done before the others.
 
     Attributes:
@@ -57,7 +58,7 @@ class LaunchedRanks:
 
     @property
     def page(self) -> ProgressPage:
-        """The page that stands for the worker."""
+        """The progress page that represents the worker: its own if in use, otherwise the lowest launched rank's."""
         self.follow_list()
         if self._page.attached or not self._ranks:
             return self._page
@@ -70,13 +71,13 @@ class LaunchedRanks:
         return sorted(found, key=lambda rank: rank.listed.rank)
 
     def are_interrupted(self) -> bool | None:
-        """When the worker has ended: whether its ranks have not finished their training; None if it had none."""
+        """Whether the launched ranks of an exited worker left their run unfinished; None if it launched none."""
         self.follow_list()
         is_in_loop = any(rank.watch.page.in_plain_loop for rank in self._ranks.values())
         return bool(self.failure or is_in_loop) if self._had_ranks else None
 
     def look(self, now: float) -> Hang | None:
-        """Whether they hang. Call it a few times a second."""
+        """Returns a ``Hang`` if the launched ranks hang, otherwise None. Call this a few times per second."""
         living = self.living()
         for rank in living:
             if (hang := rank.watch.look(now, -1)) is None:
@@ -89,12 +90,12 @@ class LaunchedRanks:
         return verdict and Hang(-1, verdict, 0.0)
 
     def close(self) -> None:
-        """Closes its descriptors."""
+        """Stops monitoring the launched ranks and closes their file descriptors."""
         for listed in list(self._ranks):
             self._forget(listed)
 
     def follow_list(self) -> None:
-        """Watches those that the worker's page lists now."""
+        """Updates the set of monitored ranks to match the list in the worker's progress page."""
         listed = self._page.launched
         self._had_ranks = self._had_ranks or bool(listed)
         for old in self._ranks.keys() - listed:
@@ -110,7 +111,7 @@ class LaunchedRanks:
             on_error.callback(os.close, pidfd := pidfd_open(listed.pid))
             # Checked after the pidfd was opened, which from then on can't stand for a later process of this number.
             if mark_on(listed.pid) != mark_on(self._pid):
-                raise ValueError("the process is not below the worker")
+                raise ValueError("the process is not a descendant of the worker")
             with open(f"/proc/{listed.pid}/fd/{listed.page}", "rb", buffering=0) as file:
                 watch = WorkerWatch(listed.pid, pidfd, ProgressPage(file.fileno()), lambda *_: None)
             on_error.pop_all()
@@ -144,7 +145,7 @@ class LaunchedRanks:
 
 
 def unreached_program(worker: int) -> str:
-    """The command line of a process below a worker that uses torch, and has started without ``--auto-resume``."""
+    """Returns the command line of a worker's descendant that uses torch without the auto-resume hook, or ""."""
     mark = mark_on(worker)
     for pid in (pid for pid, other in marked().items() if other == mark):
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Processes whose keeper was killed. They live on, and their agent watches and signals them directly."""
+"""Monitors and signals processes that keep running after their fork server was killed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KILL_TIMEOUT = 10.0
 
 
 class Orphan:
-    """A living process without a keeper.
+    """A running process without a fork server.
 
     Args:
         handle: its descriptors. The caller closes them after the exit.
@@ -54,7 +54,7 @@ class Orphan:
             await asyncio.wait_for(self.ended.wait(), KILL_TIMEOUT)
 
     def close(self) -> None:
-        """Ends the watch."""
+        """Stops monitoring the process."""
         if not self.ended.is_set():
             self._loop.remove_reader(self.handle.pidfd)
 

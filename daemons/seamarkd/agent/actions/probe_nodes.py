@@ -14,7 +14,7 @@ ATTEMPT_EVERY = 0.25
 PAUSE = 0.5
 """Seconds between two rounds. An error such as "no route to host" ends a round at once."""
 AT_ONCE = 50
-"""Nodes that are probed at the same time."""
+"""Maximum number of nodes that are probed concurrently."""
 
 
 async def unreachable(addresses: Mapping[str, str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Reads the workers' progress pages from time to time: reports their steps, and finds workers that hang."""
+"""Polls the workers' progress pages to report their steps and detect hangs."""
 
 from __future__ import annotations
 
@@ -20,25 +20,26 @@ from seamarkd.agent.rules.effects import ToCoordinator
 
 PROGRESS_INTERVAL = 1.0
 HANG_INTERVAL = 0.5
-"""Seconds. Timeouts are tens of seconds, and each look takes time from a processor that trains."""
+"""Seconds between hang checks. Timeouts are tens of seconds, and each check takes CPU time away from training."""
 UNREACHED = (
-    "--auto-resume can't reach into '{}', which runs as without it. It comes by PYTHONPATH: keep what that has, as in "
-    "PYTHONPATH=src:$PYTHONPATH, and start Python without -I and -E"
+    "--auto-resume can't reach into '{}', so that program runs without it. Auto-resume is loaded "
+    "through PYTHONPATH: keep the existing entries, as in PYTHONPATH=src:$PYTHONPATH, and start "
+    "Python without -I and -E"
 )
 
 
 class ProgressReader:
-    """Reads the pages of one node's workers.
+    """Polls the progress pages of one node's workers.
 
     Args:
-        context: the agent's shared parts.
+        context: the agent's shared state.
         tell: sends a message to the coordinator.
     """
 
     def __init__(self, context: AgentContext, tell: Callable[[JobProgress], None]) -> None:
         self._jobs, self._node, self._perform = context.jobs, context.core.node, context.perform
         self._named: WeakSet[ProgressPage] = WeakSet()
-        """The pages of the workers below which a program without ``--auto-resume`` was found."""
+        """Progress pages of workers already reported for launching a program without ``--auto-resume``."""
         self._finder = HangFinder(context.core, context.perform, context.tasks.spawn)
         self._tell = tell
         self._timed: WeakKeyDictionary[ProgressPage, int] = WeakKeyDictionary()
@@ -46,7 +47,7 @@ class ProgressReader:
         self._snapshots: WeakKeyDictionary[ProgressPage, SnapshotReport | None] = WeakKeyDictionary()
 
     def report_progress(self) -> float:
-        """Tells the coordinator about new steps and checkpoints. Returns the seconds until the next look."""
+        """Reports new steps and checkpoints to the coordinator. Returns the seconds until the next poll."""
         for name, running in self._jobs.items():
             pages = {worker.handle.process.slot: worker.launched.page for worker in running.workers.values()}
             steps = {member: page.pings for member, page in pages.items()}
@@ -77,20 +78,26 @@ class ProgressReader:
         return report if report != before else None
 
     def report_fault(self, join: Join) -> None:
-        """Tells the coordinator how far a worker got that joins again. Its page stays as it is until the answer."""
+        """Reports the progress of a worker that rejoins after a fault.
+
+        Its page is stable until the join is answered.
+        """
         running = self._jobs.get(join.job)
         worker = running.workers.get(join.incarnation) if running is not None else None
         if worker is not None and join.commit_failures:
             self._tell(reached(join.job, worker.watch.page))
 
     def heard(self, message: Message) -> None:
-        """Tells a new coordinator since when each job has made no step. It may have lost ranks with the last head."""
+        """On ``Welcome``, tells the coordinator how long ago each job last took a step.
+
+        A job may have lost ranks together with the previous head node.
+        """
         for name, running in self._jobs.items() if isinstance(message, Welcome) else ():
             if running.stepped_at is not None:
                 self._tell(JobProgress(name, {}, {}, stepped_ago=time.monotonic() - running.stepped_at))
 
     def look_for_hangs(self) -> float:
-        """Has workers that hang interrupted or ended. Returns the seconds until the next look."""
+        """Interrupts or terminates hung workers. Returns the seconds until the next check."""
         for name, running in self._jobs.items():
             for incarnation, worker in list(running.workers.items()):
                 self._finder.look(name, incarnation, worker.handle.process.pid, worker.watch, worker.launched)
@@ -98,7 +105,11 @@ class ProgressReader:
         return HANG_INTERVAL
 
     def _name_unreached(self, job: str, incarnation: str, worker: WorkerProcess) -> None:
-        """Such a program can't say itself that it gets no snapshots. Its import of torch takes longer than a look."""
+        """Warns once if a worker has launched a torch program without the auto-resume hook.
+
+        Such a program cannot report by itself that it takes no snapshots. Polling is sufficient, because importing
+        torch takes longer than the polling interval.
+        """
         found, page = self._node.find(job, incarnation), worker.launched.page
         is_waiting = found and {COMMAND, AUTO_RESUME} <= found[0].spec.env.keys() and not page.tracked
         if is_waiting and page not in self._named and (program := unreached_program(worker.handle.process.pid)):
@@ -108,7 +119,7 @@ class ProgressReader:
 
 
 def reached(job: str, page: ProgressPage) -> JobProgress:
-    """The report about a worker that has ended, or has left an iteration."""
+    """Builds the progress report for a worker that has exited or left an iteration."""
     # A wrapper of an older release does not say which of its pings belong to the iteration.
     steps = max(0, page.pings - page.pings_at_entry) if page.call or not page.wrapped else 0
     # A replica group has no call, and counts its committed steps itself.

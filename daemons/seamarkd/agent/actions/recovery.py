@@ -1,4 +1,4 @@
-"""After a restart, the agent recovers its jobs: with their keepers, or without those that were killed."""
+"""Recovers an agent's jobs after the agent restarts, whether or not their fork servers survived."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from seamarkd.agent.rules.state import Job, Worker
 log = logging.getLogger(__name__)
 
 PATIENCE = 0.5
-"""Seconds that an agent waits for its keepers before it serves. Most answer within 10 ms."""
+"""Seconds that a restarted agent waits for its fork servers before it serves requests. Most reply within 10 ms."""
 
 
 class Recovery:
     """Recovers the jobs of one node.
 
     Args:
-        context: the agent's shared parts.
-        keepers, exits, workers, stores: go on with what was found.
+        context: the agent's shared state.
+        keepers, exits, workers, stores: take over the recovered processes.
     """
 
     def __init__(
@@ -45,7 +45,9 @@ class Recovery:
         self._stores = stores
 
     async def recover(self, record: JobRecord) -> None:
-        """Returns once the state of the job's workers is known, or after ``PATIENCE`` with the recorded state.
+        """Recovers one job from its record.
+
+        Returns once the state of the job's workers is known, or after ``PATIENCE`` seconds with the recorded state.
 
         Code that needs the true state waits for `RunningJob.recovered`.
         """
@@ -104,7 +106,7 @@ class Recovery:
             running.hold_memory(keeper.ready.pid)
             processes = await keeper.list_processes()
         except KeeperError as error:
-            log.error("job %s: its keeper is gone (%s): its workers live on without one", job.name, error)
+            log.error("job %s: its fork server is gone (%s); its workers keep running", job.name, error)
             self._perform(self._core.workers.keeper_lost(job.name))
             self._keepers.replace(job.name, running, connecting)
         ended: list[ProcessHandle] = []
@@ -161,14 +163,14 @@ class Recovery:
         self._workers.watch_canaries(job.name, handle.process.incarnation)
 
     def _recover_orphan(self, job: Job, running: RunningJob, worker: Worker) -> None:
-        """Does nothing if the worker has ended."""
+        """Resumes monitoring a worker whose fork server is gone. Does nothing if the worker has exited."""
         handle = orphans.open_process(worker.member, worker.incarnation, worker.process)
         if handle is not None:
             self._watch(job, running, handle)
             self._exits.watch_orphan(job.name, running, handle)
 
     def _recover_store(self, job: Job, running: RunningJob) -> bool:
-        """Whether the store lives."""
+        """Resumes monitoring a TCPStore server whose fork server is gone. Returns whether it is still running."""
         process = running.store_process
         handle = orphans.open_process(STORE_SLOT, job.store_incarnation, process) if process.pid else None
         running.set_store(handle)
@@ -182,6 +184,6 @@ def stopped_since(before: StopWorkers | None, now: StopWorkers | None) -> bool:
 
     Args:
         before: the order in the job's record.
-        now: the order that holds now. A repetition of the earlier one starts nothing.
+        now: the current order. Repeating the recorded order does not start a new stop.
     """
     return now is not None and (before is None or (now.final and not before.final))

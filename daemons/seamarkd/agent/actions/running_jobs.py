@@ -1,4 +1,4 @@
-"""What an agent holds of the jobs that run on its node: keepers, processes and their descriptors."""
+"""The agent's runtime resources for the jobs on its node: fork servers, processes and file descriptors."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ log = logging.getLogger(__name__)
 
 
 class WorkerProcess(Struct):
-    """A living worker process."""
+    """A running worker process."""
 
     handle: ProcessHandle
     watch: WorkerWatch
     launched: LaunchedRanks
 
     def close(self) -> None:
-        """Closes its descriptors."""
+        """Stops monitoring the worker and closes its file descriptors."""
         self.launched.close()
         self.watch.close()
         self.handle.close()
@@ -53,7 +53,10 @@ def _set() -> asyncio.Event:
 
 
 def _close_in_background(memory: int) -> None:
-    """The last close frees the memory. With many gigabytes, that would keep the agent from its heartbeats."""
+    """Closes the descriptor of a job's snapshot memory on a background thread.
+
+    The last close frees the memory, which for many gigabytes would delay the agent's heartbeats.
+    """
     try:
         threading.Thread(target=os.close, args=(memory,), name="seamark-free").start()
     except RuntimeError:
@@ -62,53 +65,53 @@ def _close_in_background(memory: int) -> None:
 
 
 class RunningJob(Struct):
-    """A job's keeper and processes on this node."""
+    """A job's fork server and processes on this node."""
 
     keeper: asyncio.Future[KeeperClient]
     keeper_socket: str
     workers: dict[str, WorkerProcess] = field(default_factory=dict)
-    """By incarnation."""
+    """The running workers, by incarnation."""
     logs: dict[str, Path] = field(default_factory=dict)
     early_exits: set[str] = field(default_factory=set)
-    """Workers whose exit was reported before the keeper answered the request to start them."""
+    """Workers whose exit was reported before the fork server answered the request to start them."""
     orphans: dict[str, Orphan] = field(default_factory=dict)
-    """By incarnation: workers whose keeper was killed, and the store if its keeper was."""
+    """The workers and TCPStore server whose fork server was killed, by incarnation."""
     store: str = ""
     """The incarnation of the job's TCPStore service."""
     store_handle: ProcessHandle | None = None
     store_process: ProcessId = ProcessId()
-    """Known before ``store_handle`` when the agent recovers the job."""
+    """The TCPStore server's process. During recovery it is known before ``store_handle``."""
     keeper_process: ProcessId = ProcessId()
-    """Finds the keeper even if its socket was removed."""
+    """The fork server's process, used to find the fork server if its socket was removed."""
     adopted: bool = False
-    """An earlier agent started the keeper: it ends when it is told to, not when this agent stops connecting."""
+    """Whether an earlier agent started the fork server. If so, cancelling the connection attempt does not stop it."""
     ending: bool = False
-    """The keeper was told to end."""
+    """Whether the fork server was told to exit."""
     keeper_ended: bool = False
     recovered: asyncio.Event = field(default_factory=_set)
-    """Not set while the agent still finds out which processes of an earlier agent live."""
+    """Set except while the agent is still determining which of an earlier agent's processes are running."""
     steps: tuple[dict[str, int], dict[str, int]] = field(default_factory=lambda: ({}, {}))
     tracked: bool = False
     """The coordinator was told that a worker uses ``seamark.track``."""
     is_between_loops: bool = False
     """The coordinator was told that no worker is in a training loop."""
     was_tracked: bool = False
-    """A worker that has ended used it."""
+    """Whether a worker that has exited used ``seamark.track``."""
     is_interrupted: bool = False
-    """The last ranks that a launcher had here have not finished their training."""
+    """Whether the most recent ranks started by a launcher on this node left their run unfinished."""
     stepped_at: float | None = None
     """When this agent last saw a new step of a worker."""
     emptied: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set by each exit that leaves no worker."""
+    """Set whenever the job's last worker on this node exits."""
     admission: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while the coordinator is asked about the keeper's Seamark, so that not each worker asks."""
+    """Held while the coordinator checks the fork server's Seamark code, to avoid one request per worker."""
     code_accepted: asyncio.Event = field(default_factory=asyncio.Event)
     replaced_under: int = 0
-    """The process id of a keeper without a copy of Seamark, once an upgrade is known to have replaced its files."""
+    """PID of a fork server without a copy of Seamark, once an upgrade is known to have replaced its files."""
     sources_size: int = -1
-    """How many bytes of the log of the user's files the coordinator knows; negative if it was told nothing."""
+    """Size in bytes of the source file log when it was last reported to the coordinator; negative if unreported."""
     memory: int | None = None
-    """A descriptor of the job's memory (``keeper/base/memory.py``), for the next keeper if this one is killed."""
+    """A descriptor of the job's memory (``keeper/base/memory.py``), for the next fork server if this one is killed."""
 
     def hold_memory(self, *pids: int) -> None:
         """Opens the job's memory, if one of these processes has it."""
@@ -116,7 +119,7 @@ class RunningJob(Struct):
             self.memory = find_memory(self.keeper_socket, pids)
 
     def let_go(self) -> None:
-        """Closes the connection and all descriptors; the processes live on."""
+        """Closes the connection and all descriptors; the processes keep running."""
         if self.keeper.done() and not self.keeper.cancelled() and self.keeper.exception() is None:
             self.keeper.result().close()
         for orphan in self.orphans.values():
@@ -163,7 +166,7 @@ class RunningJobs:
         return self._running[job]
 
     def get(self, job: str) -> RunningJob | None:
-        """None for a job that does not run here."""
+        """Returns the running job with this name, or None if it does not run on this node."""
         return self._running.get(job)
 
     def items(self) -> ItemsView[str, RunningJob]:
@@ -199,33 +202,33 @@ class RunningJobs:
         self._log_watch.watch(job, (*other_logs(self._node.spec(job)), *logs, *map(stderr_copy, logs)))
 
     def let_go(self) -> None:
-        """Closes all connections and descriptors; keepers and workers live on."""
+        """Closes all connections and descriptors; fork servers and workers keep running."""
         for running in self._running.values():
             running.let_go()
 
     def remove_records(self) -> None:
-        """Removes the records of all jobs: they have ended for good. Some may never have had a keeper."""
+        """Removes the records of all jobs once they have ended permanently, including jobs without a fork server."""
         for name in {*self._running, *self._node.jobs}:
             self._records.remove(name)
 
 
 def other_logs(spec: JobSpec) -> tuple[Path, Path]:
-    """The logs of a job's keeper and of its TCPStore service."""
+    """The logs of a job's fork server and of its TCPStore service."""
     return create_log(Path(spec.log_dir) / "keeper.log"), create_log(Path(spec.log_dir) / "store.log")
 
 
 class Tasks:
-    """Background work of one agent, in the running event loop. Errors go to the log."""
+    """Runs an agent's background asyncio tasks and logs their errors."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, work: Awaitable[None]) -> None:
-        """Starts the work."""
+        """Runs ``work`` as a background task."""
         self._run(_logged(work))
 
     def spawn_start(self, job: str, work: Coroutine[Any, Any, None]) -> None:
-        """Starts work that the start of a job waits for. Any error that it raises ends that start."""
+        """Runs a background task that a job's startup depends on. An exception in the task fails the startup."""
         watch(self._run(work), job)
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -235,7 +238,7 @@ class Tasks:
         return task
 
     def cancel(self) -> None:
-        """Cancels all work."""
+        """Cancels all background tasks."""
         for task in self._tasks:
             task.cancel()
 
@@ -248,7 +251,7 @@ async def _logged(work: Awaitable[None]) -> None:
 
 
 class AgentContext(NamedTuple):
-    """What all parts of an agent's shell need.
+    """The state and callbacks shared by all components of the agent's shell.
 
     Attributes:
         core: the agent's rules.

@@ -1,6 +1,6 @@
 """The agent's sockets: its workers, the lighthouse and its events, and the coordinator.
 
-Messages go to the agent's rules, and the effects that follow go to ``perform``. This file knows no process.
+Messages go to the agent's rules, and the effects that follow go to ``perform``. This module does not manage processes.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from seamarkd.software import SOFTWARE
 log = logging.getLogger(__name__)
 
 LONGEST_TICK = 0.5
-"""Seconds between two looks for reports to repeat, where the agent beats less often than that."""
+"""Maximum seconds between checks for reports to resend. Applies if the heartbeat interval is longer."""
 BEAT_INTERVAL = 0.1
-"""Seconds between two beats until the lighthouse says how long."""
+"""Seconds between heartbeats until the lighthouse specifies an interval."""
 INTRODUCTION_INTERVAL = 1.0
-"""Seconds between two introductions to a coordinator that does not know this node."""
+"""Minimum seconds between ``NodeHello`` messages to a coordinator that does not know this node."""
 COORDINATOR_BEAT_INTERVAL = 0.5
 
 
@@ -74,7 +74,7 @@ class AgentSockets:
         lighthouse, events: the lighthouse's addresses for requests and for events.
         coordinator: the coordinator's address; None for a job without one.
         key: the agent's key for TCP; None sends in the clear.
-        server: the public half of the server's key; by default that of the daemons.
+        server: the server's public key; by default the daemons' public key.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class AgentSockets:
         self._key = key
         self._server = server
         self._reported_refusals = 0
-        """Refused messages of workers that the coordinator knows of."""
+        """Number of refused worker messages already reported to the coordinator."""
         self._logged = Sparing()
         self._perform = perform
         self._loop = asyncio.get_running_loop()
@@ -103,16 +103,16 @@ class AgentSockets:
         # A random start: the lighthouse answers every tenth beat, and agents that start together spread their answers.
         self._beats = secrets.randbelow(ANSWER_EVERY)
         self._introduced = 0
+        """The number of the last heartbeat before ``NodeHello`` was resent to the lighthouse."""
         self._introduced_at = -math.inf
-        """When a coordinator that did not know this node got its last introduction."""
-        """The last beat before this agent introduced itself to the lighthouse again."""
+        """When ``NodeHello`` was last sent to a coordinator that did not know this node."""
         self._beat_interval = BEAT_INTERVAL
         self._is_registered = False
-        """The lighthouse has answered the last introduction."""
+        """Whether the lighthouse has answered the latest ``NodeHello``."""
         self._lighthouse_told = False
         """Whether the lighthouse was told that this node drains."""
         self._answered = 0
-        """The latest beat that the coordinator has answered."""
+        """Sequence number of the latest heartbeat that the coordinator has answered."""
         self._first_release = True
         """Whether the coordinator is of release 0.1.0. True until it says otherwise."""
         self._release_known = False
@@ -128,9 +128,9 @@ class AgentSockets:
         self.local_command: JobSpec | None = None
         """The job as it was started on this host, if each host has its own ``seamark run``."""
         self.name_taken: asyncio.Future[str] = self._loop.create_future()
-        """Gets the reason if the coordinator refuses this agent, because another host has the node's name."""
+        """Resolves to the reason if the coordinator refuses this agent because another host uses the node's name."""
         self.on_join: Callable[[Join], None] = lambda _: None
-        """Gets each request of a worker for a quorum, after it was passed on."""
+        """Called with each worker's ``Join`` request after it has been forwarded."""
         self._workers = Channel(make_socket(context, zmq.ROUTER), self._on_worker, _check_worker)
         self._lighthouse = Channel(
             self._connect(context, lighthouse), self._on_lighthouse, server=lighthouse, one_leader=True
@@ -161,7 +161,7 @@ class AgentSockets:
         try:
             self._probe_server = await asyncio.start_server(_answer_probe, host, 0)
         except OSError as error:
-            raise NotThisHostError(f"{host} is no address of this host ({error.strerror or error})") from None
+            raise NotThisHostError(f"{host} is not an address of this host ({error.strerror or error})") from None
         name, port = self._probe_server.sockets[0].getsockname()[:2]
         probe = f"tcp://[{name}]:{port}" if ":" in name else f"tcp://{name}:{port}"
         self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus)
@@ -229,7 +229,7 @@ class AgentSockets:
     def take_leave(self) -> Callable[[], bool]:
         """Tells the other daemons that this node drains, so that they don't report it as lost when its agent has ended.
 
-        The returned function says whether both have received this, and all messages before it.
+        Returns a function that tells whether both daemons have received this message and all earlier ones.
         """
         self._is_registered = False
         self.introduce()
@@ -238,7 +238,10 @@ class AgentSockets:
         return lambda: self._is_registered and coordinator_heard()
 
     def ask_coordinator(self) -> Callable[[], bool]:
-        """Sends a beat. The returned function says whether the coordinator has received it, and all sent before it."""
+        """Sends a heartbeat to the coordinator.
+
+        Returns a function that tells whether the coordinator has received it, and thus all earlier messages.
+        """
         self._beats += 1
         sequence = self._beats
         self._beat_coordinator()
@@ -375,10 +378,10 @@ class AgentSockets:
 
 
 def _check_worker(user: str, message: Message) -> Refusal | None:
-    """Workers have no keys: only processes of this node reach the socket."""
+    """Returns a refusal if workers may not send this message. No key is needed, since the socket is node-local."""
     return refusal("agent", "worker", "", message)
 
 
 async def _answer_probe(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Another daemon connects only to see whether this host is up."""
+    """Closes a probe connection, which another daemon opens only to check that this host is reachable."""
     writer.close()

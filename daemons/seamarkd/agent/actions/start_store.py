@@ -19,9 +19,9 @@ class StoreStarter:
     """Starts the TCPStore services of one node.
 
     Args:
-        context: the agent's shared parts.
+        context: the agent's shared state.
         keepers: start the processes.
-        exits: watches processes whose keeper is gone.
+        exits: watches processes whose fork server is gone.
         host: the address under which other nodes reach this one.
         address: the agent's socket for workers.
     """
@@ -34,7 +34,7 @@ class StoreStarter:
         self._address = address
 
     async def start(self, order: StartStore) -> None:
-        """Has the keeper start the store on a free pair of ports."""
+        """Has the fork server start the store on a free pair of ports."""
         again = self._core.node.jobs[order.job].master_port != 0
         detected_at = time.monotonic()
         running = connecting = None
@@ -86,7 +86,7 @@ class StoreStarter:
 
 
 class PortsTaken(Exception):
-    """No pair of ports is free."""
+    """Raised when no pair of ports is free for ``MASTER_PORT`` and the job's TCPStore."""
 
     def __init__(self, fixed: int, host: str) -> None:
         if fixed:

@@ -1,4 +1,4 @@
-"""Starts workers: their environment, their processors, their process and their log."""
+"""Starts worker processes and sets up their environment, CPU affinity and log files."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ from seamarkd.config.slots import AgentGpus, named_gpus
 log = logging.getLogger(__name__)
 
 LOCAL_RANK = "${local_rank}"
-"""As in torchrun, an argument of the script may contain this."""
+"""Placeholder in script arguments that is replaced by the local rank, as in torchrun."""
 
 
 class WorkerStarter:
-    """Starts the workers of one node. A keeper forks each one; it runs once its process is in the job's record.
+    """Starts the workers of one node. A fork server forks each one; it runs once its process is in the job's record.
 
     Args:
-        context: the agent's shared parts.
+        context: the agent's shared state.
         keepers: start the processes.
-        exits: watches processes whose keeper is gone.
-        code: holds back workers whose Seamark is not that of their job.
+        exits: watches processes whose fork server is gone.
+        code: holds back workers whose Seamark code differs from their job's.
         limits: how much of the workers' output is kept.
         address: the agent's socket for workers.
-        records: knows the places of a job's files.
+        records: provides the paths of a job's files.
         defaults: environment variables that the job may override.
         overrides: environment variables that override the job's.
         gpus: the agent's GPUs.
@@ -89,10 +89,16 @@ class WorkerStarter:
         self._gpus = gpus
 
     async def start(self, order: StartWorker) -> None:
-        """Has the keeper start a worker. If the keeper is killed meanwhile, the next keeper starts it."""
+        """Has the fork server start a worker.
+
+        If the fork server is killed meanwhile, the next fork server starts it.
+        """
         if order.pause:
             log.warning(
-                "job %s: %s failed before it made progress, again: waits %g s", order.job, order.member, order.pause
+                "job %s: %s failed again before it made progress; waiting %g s to restart it",
+                order.job,
+                order.member,
+                order.pause,
             )
             await asyncio.sleep(order.pause)
         if job := self._core.node.jobs.get(order.job):
@@ -121,7 +127,7 @@ class WorkerStarter:
             self._perform(self._core.workers.keeper_lost(order.job))
 
     def watch(self, job: str, running: RunningJob, handle: ProcessHandle) -> None:
-        """Watches a living worker from now on."""
+        """Starts monitoring a running worker for death and hangs."""
         incarnation, page = handle.process.incarnation, ProgressPage(handle.page)
 
         def dying(how: How, at: float) -> None:
@@ -135,7 +141,7 @@ class WorkerStarter:
         running.workers[incarnation] = WorkerProcess(handle, watch, launched)
 
     def watch_canaries(self, job: str, incarnation: str) -> None:
-        """Watches the worker's canary threads and the ranks below it, which its progress page names by now."""
+        """Starts monitoring the canary threads and launched ranks currently listed in a worker's progress page."""
         running = self._jobs.get(job)
         worker = running.workers.get(incarnation) if running else None
         if worker is not None:
@@ -143,13 +149,16 @@ class WorkerStarter:
             worker.launched.follow_list()
 
     async def release(self, keeper: KeeperClient, process: ProcessInfo) -> None:
-        """Lets a worker run whose process is in the job's record."""
+        """Lets a held worker start running. Call this after its process is in the job's record."""
         # It may have ended: its keeper was killed, or was told to end it.
         with contextlib.suppress(KeeperError):
             await keeper.release(process.slot, process.incarnation)
 
     def expected(self, order: KeepWarm) -> list[dict[str, Any]]:
-        """What the workers would run if a warm job came here. The keeper ignores what depends on their ranks."""
+        """Returns the worker tasks that this warm spare node would run if the job moved here.
+
+        The fork server ignores the values that depend on the rank.
+        """
         spec, node = order.spec, self._core.node.name
         slots = [Slot(f"{spec.name}/{rank}", rank, rank, node, 0) for rank in range(spec.nproc_per_node)]
         roster = Roster(
@@ -172,7 +181,7 @@ class WorkerStarter:
         return [self._task(roster, slot, "") for slot in slots]
 
     def any_environment(self, job_name: str) -> dict[str, str]:
-        """The variables of one of the job's workers, if possible of this node; empty if it has none."""
+        """Returns the environment of one of the job's workers, preferably on this node; empty if there is none."""
         node = self._core.node
         job = node.jobs.get(job_name)
         if job is None or job.roster is None or not job.roster.slots:
@@ -181,7 +190,7 @@ class WorkerStarter:
         return dict(self._task(job.roster, slot, node.new_incarnation())["env"])
 
     def _task(self, roster: Roster, slot: Slot, incarnation: str) -> dict[str, Any]:
-        """What a worker runs, and under which conditions, as arguments of ``KeeperClient.start_worker``."""
+        """Returns a worker's command, environment and CPU settings as arguments for ``KeeperClient.start_worker``."""
         spec = roster.spec
         variables = environment(roster, slot, incarnation, self._address, self._records.digests(roster.job), self._gpus)
         variables[names.SNAPSHOT_DIR] = str(self._records.snapshots(roster.job))
@@ -202,7 +211,7 @@ class WorkerStarter:
         return found is not None and not found[1].end_ordered
 
     async def _fork(self, keeper: KeeperClient, running: RunningJob, order: StartWorker) -> ProcessHandle | None:
-        """The new process; None if it has ended already, or is no longer needed."""
+        """Has the fork server start a worker. Returns its handle, or None if it has exited or is no longer needed."""
         found = self._core.node.find(order.job, order.incarnation)
         if found is None:
             return None
@@ -250,7 +259,7 @@ class WorkerStarter:
 def environment(
     roster: Roster, slot: Slot, incarnation: str, address: str, digests: Path, gpus: AgentGpus
 ) -> dict[str, str]:
-    """The variables of one worker: the job's, those that torchrun sets, and Seamark's.
+    """Returns a worker's environment variables: the job's own, those that torchrun would set, and Seamark's.
 
     Args:
         roster, slot, incarnation: which worker.
@@ -303,9 +312,10 @@ def environment(
 
 
 def with_defaults(variables: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, str]:
-    """The variables of a worker, and the agent's defaults for those that are missing.
+    """Adds the agent's defaults to a worker's environment variables.
 
-    ``JOB_LIGHTHOUSE`` says whether the lighthouse is a default: then another one may be named in torchft's way.
+    ``JOB_LIGHTHOUSE`` is set if the lighthouse address came from the defaults. In that case the user may still select
+    another lighthouse the way torchft does.
     """
     env = {**defaults, **variables}
     if names.LIGHTHOUSE_ADDRESS in defaults and names.LIGHTHOUSE_ADDRESS not in variables:
@@ -323,12 +333,12 @@ def _interface(roster: Roster) -> str | None:
 
 @lru_cache(maxsize=8)
 def _interface_towards(there: str, _job: str, _generation: int) -> str | None:
-    """Cached for each generation of a job, so that no replacement has to wait for it."""
+    """Returns the network interface that reaches ``there``, cached per job generation to speed up restarts."""
     return interface_towards(there)
 
 
 def threads_per_worker(spec: JobSpec, processors: float) -> int:
-    """How many threads each worker computes with: the job's ``OMP_NUM_THREADS``, or its share of the processors."""
+    """How many threads each worker computes with: the job's ``OMP_NUM_THREADS``, or its share of the CPUs."""
     asked = spec.env.get("OMP_NUM_THREADS", "")
     if asked.isdigit() and int(asked) > 0:
         return int(asked)
@@ -336,7 +346,7 @@ def threads_per_worker(spec: JobSpec, processors: float) -> int:
 
 
 def cpus(roster: Roster, slot: Slot, gpus: AgentGpus) -> list[int]:
-    """The processors that a worker is bound to; empty if it is not bound."""
+    """The CPUs that a worker is bound to; empty if it is not bound."""
     spec = roster.spec
     if spec.cpu_binding == "none":
         return []

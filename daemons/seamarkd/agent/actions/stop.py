@@ -1,4 +1,4 @@
-"""Stopping a worker, or a whole job with its store and its keeper."""
+"""Stopping a worker, or a whole job with its store and its fork server."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from seamarkd.common.worker_exits import STOP_MARGIN
 
 log = logging.getLogger(__name__)
 
-SKIPPED = "the last save was skipped, as requested"
+SKIPPED = "the emergency checkpoint was skipped, as requested"
 
 
 class Stopper:
     """Stops workers and jobs of one node.
 
     Args:
-        context: the agent's shared parts.
-        exits: watches processes whose keeper is gone.
+        context: the agent's shared state.
+        exits: watches processes whose fork server is gone.
         news: tells the coordinator about new checkpoints. They count when it decides whether to restart the job.
     """
 
@@ -94,11 +94,11 @@ class Stopper:
         self._perform(self._core.stopped(time.monotonic(), order.job, final=order.final))
 
     async def skip_save(self, job: str) -> None:
-        """Ends the last save of a job that is being stopped."""
+        """Cancels the emergency checkpoint of a job that is being stopped."""
         await self._tell_writer(job, skip=True)
 
     def must_save(self, job: str, running: RunningJob) -> bool:
-        """Whether the job's memory has to be written to the disk before it is freed."""
+        """Whether the job's snapshots must be saved before their memory is freed."""
         return self._core.stops.wants_save(job) and has_save_order(running.memory)
 
     async def _tell_writer(self, job: str, **fields: object) -> None:
@@ -110,7 +110,7 @@ class Stopper:
         self._perform([ToCoordinator(worker_report(job, f"{job}/0", "agent", notice=text))])
 
     def _note_unsaved(self, job: str, why: str) -> None:
-        self._note(job, f"the last save of node {self._core.node.name} may be missing: {why}")
+        self._note(job, f"the emergency checkpoint of node {self._core.node.name} may be missing: {why}")
 
     async def _ask_where(self, job: str, running: RunningJob) -> None:
         await asyncio.gather(
@@ -126,8 +126,10 @@ class Stopper:
         )
 
     async def end_job(self, job: str, running: RunningJob, grace: float, *, final: bool = True) -> None:
-        """Ends all workers by SIGTERM, and SIGKILL ``grace`` seconds later; with ``final`` also the store and
-        keeper."""
+        """Stops all of a job's workers with SIGTERM, followed by SIGKILL after ``grace`` seconds.
+
+        With ``final``, also stops the TCPStore server and the fork server.
+        """
         if final and running.orphans and self.must_save(job, running):
             # The keeper does not know these workers, and would tell the writer too early that all have ended.
             self._tasks.spawn(self._tell_writer(job, grace=grace))
@@ -176,7 +178,7 @@ class Stopper:
             connecting.cancel()
             await asyncio.wait([connecting])
             if tells:
-                self._note_unsaved(job, "its keeper was killed, and the next one was not ready in time")
+                self._note_unsaved(job, "its fork server was killed, and the replacement was not ready in time")
             return
         if connecting.cancelled():
             return

@@ -1,4 +1,7 @@
-"""Starts the keeper and the standby processes of a job that runs elsewhere, and tells what the workers here import."""
+"""Prepares this node as a warm spare for jobs running elsewhere, and reports what local workers import.
+
+A warm spare runs the job's fork server and standby processes.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,16 @@ from seamarkd.agent.rules.effects import ToCoordinator
 log = logging.getLogger(__name__)
 
 LOOK_INTERVAL = 0.1
-"""Seconds between two questions whether the standby processes are ready. A keeper gets no event when one is."""
+"""Seconds between polls for the readiness of standby processes. The fork server gets no event for it."""
 QUIET_SECONDS = 1.0
-"""A worker counts as done with its imports when it has made none for so long."""
+"""Seconds without a new import after which a worker's imports count as complete."""
 
 
 class WarmSpares:
-    """The warm keepers of one agent.
+    """Manages the fork servers of jobs for which this node is a warm spare.
 
     Args:
-        context: the agent's shared parts.
+        context: the agent's shared state.
         keepers: start the processes.
         workers: knows what the ranks of a job would be started with.
     """
@@ -37,7 +40,7 @@ class WarmSpares:
         self._telling: set[str] = set()
 
     async def warm_up(self, order: KeepWarm) -> None:
-        """Starts the keeper. If the order has imports, also the standby processes, and reports when these are ready."""
+        """Starts the fork server. If the order lists imports, also starts standbys and reports when they are ready."""
         job = self._core.node.jobs.get(order.job)
 
         def is_wanted() -> bool:
@@ -62,7 +65,7 @@ class WarmSpares:
             self._perform(self._core.spares.ready(order.job))
 
     async def tell_imports(self, job: str) -> None:
-        """Sends the coordinator what a worker of the job has imported, once that has stopped importing."""
+        """Waits until a worker of the job has finished importing, then sends its import log to the coordinator."""
         if job in self._telling:
             return
         self._telling.add(job)
@@ -71,7 +74,7 @@ class WarmSpares:
             imports = await _settled_imports(await running.keeper) if running is not None else ""
         except (KeeperError, OSError) as error:
             # A keeper of an earlier release does not know the question.
-            log.info("job %s: its warm spares import only what the keeper does: %s", job, error)
+            log.info("job %s: its warm spares import only the modules that the fork server preloads: %s", job, error)
         finally:
             self._telling.discard(job)
         if job in self._core.node.jobs:

@@ -1,4 +1,4 @@
-"""Watches a living worker: its progress page, its death, and whether it hangs."""
+"""Watches a running worker: its progress page, its death, and whether it hangs."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from seamarkd.agent.rules.hang import AttemptWatch, HangWatch, Reading, Verdict
 
 EFFORT_PARTS = 20
 SHORTEST = 0.5
-"""Seconds between two looks at what a worker uses. They cost more than reading its page."""
+"""Minimum seconds between samples of a worker's resource usage, which cost more than reading its progress page."""
 GRACE = 5.0
-"""Seconds between SIGTERM and SIGKILL for a worker that has set no time of its own."""
+"""Default seconds between SIGTERM and SIGKILL, used if the worker has not set a grace period."""
 
 
 class Hang(NamedTuple):
-    """A worker hangs.
+    """A detected hang of a worker.
 
     Attributes:
         iteration: the worker's iteration.
@@ -32,7 +32,7 @@ class Hang(NamedTuple):
 
 
 class WorkerWatch:
-    """Watches one worker.
+    """Monitors one worker for death and hangs.
 
     Args:
         pid, pidfd: its process; the watch keeps a duplicate of the descriptor.
@@ -67,15 +67,15 @@ class WorkerWatch:
         self._pings = -1
 
     def arm(self) -> None:
-        """Watches the worker's canary threads, if the page names them by now."""
+        """Starts monitoring the canary threads currently listed in the worker's progress page."""
         self._death.arm()
 
     def look(self, now: float, given_up: int) -> Hang | None:
-        """Whether the worker hangs. Call it a few times a second.
+        """Returns a ``Hang`` if the worker hangs, otherwise None. Call this a few times per second.
 
         Args:
-            now: seconds.
-            given_up: the last iteration that its job has given up.
+            now: the monotonic time in seconds.
+            given_up: the last iteration that the job has aborted.
         """
         state = self._death.state
         worked = self._worked(now, self.page.timeouts)
@@ -92,6 +92,6 @@ class WorkerWatch:
         return pings == self._pings and self._effort.has_worked(now)
 
     def close(self) -> None:
-        """Closes its descriptors."""
+        """Stops monitoring the worker and closes its progress page."""
         self._death.close()
         self.page.close()

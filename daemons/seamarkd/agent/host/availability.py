@@ -1,4 +1,4 @@
-"""Whether this node takes workers: it does not while it drains, or while a health check fails."""
+"""Tracks whether this node accepts workers. It accepts none while it is draining or a health check fails."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 KERNEL_LOG = Path("/dev/kmsg")
 SHORTEST_PAUSE = 2.0
-"""Seconds between two rounds of checks that faults have asked for."""
+"""Minimum seconds between rounds of health checks that are triggered by faults."""
 
 
 class Availability:
@@ -41,7 +41,7 @@ class Availability:
         self._file = file
         self._check_now = asyncio.Event()
         self._is_outdated = False
-        """An operator may have repaired the node since the present round began."""
+        """Whether the running checks are stale, because an operator may have repaired the node since they began."""
         self._xids: XidWatch | None = None
         if health.checks:
             node.begin_checks()
@@ -57,7 +57,7 @@ class Availability:
         return bool(self._health.checks)
 
     def changed(self) -> None:
-        """The node's state has changed: writes it down, and runs the checks if they are due."""
+        """Persists the drain state after a change, and triggers the health checks if the node is unchecked."""
         self._write_draining()
         if self._node.unhealthy == UNCHECKED:
             self._is_outdated = True
@@ -66,12 +66,12 @@ class Availability:
                 self._xids.forget()
 
     def sent(self, message: Message) -> None:
-        """The agent has sent this message. If it tells of a fault that may come from the hardware, the checks run."""
+        """Triggers the health checks if this outgoing message reports a possible hardware fault."""
         if self._health.checks and calls_for_checks(message):
             self._check_now.set()
 
     def forget(self) -> None:
-        """The agent ends, and the next one starts with a node that takes workers."""
+        """Clears the persisted drain state at shutdown, so that the next agent accepts workers."""
         self._file.unlink(missing_ok=True)
 
     async def check(self) -> None:

@@ -1,4 +1,4 @@
-"""Which processors each local rank of a job gets.
+"""Computes the CPU affinity of each local rank of a job.
 
 The modes are those of torchrun's ``--numa-binding``: a rank is bound to the NUMA node of its GPU. Ranks without a GPU
 are spread over the nodes in order; torchrun raises an error there.
@@ -25,11 +25,11 @@ T = TypeVar("T")
 
 
 class Cpu(Struct, frozen=True):
-    """A logical processor.
+    """A logical CPU.
 
     Attributes:
-        core: the lowest processor number of the same core.
-        cache: the lowest processor number with the same last-level data cache.
+        core: the lowest CPU number of the same core.
+        cache: the lowest CPU number with the same last-level data cache.
     """
 
     number: int
@@ -40,7 +40,7 @@ class Cpu(Struct, frozen=True):
 
 
 class Topology(Struct, frozen=True):
-    """A host's processors, as far as this process may use them, and the NUMA node and UUID of each GPU."""
+    """The CPUs that this process may use, and the NUMA node and UUID of each GPU."""
 
     cpus: tuple[Cpu, ...]
     gpus: tuple[int, ...] = ()
@@ -48,14 +48,14 @@ class Topology(Struct, frozen=True):
 
 
 def cpu_sets(topology: Topology, count: int, mode: CpuBinding) -> list[frozenset[int]]:
-    """The processors of each local rank; no set is empty.
+    """The CPUs of each local rank; no set is empty.
 
     Args:
-        topology: has at least one processor.
+        topology: has at least one CPU.
         count: how many ranks the job has on this host.
-        mode: ``node``: all processors of the rank's NUMA node. ``socket``: all processors of that node's socket.
+        mode: ``node``: all CPUs of the rank's NUMA node. ``socket``: all CPUs of that node's socket.
             ``exclusive``: cores of the node that no other rank has, if there are enough. ``core-complex``: cores that
-            share a last-level cache. ``none``: all processors.
+            share a last-level cache. ``none``: all CPUs.
     """
     rank_nodes = _rank_nodes(topology, count)
     if mode == "none":
@@ -113,7 +113,7 @@ def with_visible_gpus(topology: Topology, names: Sequence[str] | None) -> Topolo
 
 
 def _node_of(topology: Topology, name: str) -> int:
-    """The NUMA node of a GPU. As in CUDA, the start of a UUID is enough. That of a MIG device is unknown."""
+    """Returns a GPU's NUMA node, or ``UNKNOWN`` (as for a MIG device). As in CUDA, a UUID prefix is enough."""
     if name.isascii() and name.isdecimal():
         return topology.gpus[int(name)] if int(name) < len(topology.gpus) else UNKNOWN
     return next((topology.gpus[at] for at, uuid in enumerate(topology.uuids) if uuid.startswith(name)), UNKNOWN)
@@ -121,16 +121,16 @@ def _node_of(topology: Topology, name: str) -> int:
 
 @functools.cache
 def host_topology() -> Topology:
-    """This host's topology. Cached, so that a replacement doesn't wait for the reading of some thousand small files."""
+    """Returns this host's topology, cached so that a worker restart does not read thousands of sysfs files."""
     return read_topology()
 
 
 def read_topology(root: Path = Path("/"), allowed: Iterable[int] | None = None) -> Topology:
-    """Reads a host's topology from sysfs. What is missing there, as in some virtual machines, is the same for all.
+    """Reads a host's topology from sysfs. Missing entries, as in some VMs, are taken to be equal for all CPUs.
 
     Args:
         root: the directory with ``/sys``, ``/proc`` and ``/dev``.
-        allowed: the processors to use; by default those that this process may use.
+        allowed: the CPUs to use; by default those that this process may use.
     """
     nodes = {
         cpu: int(path.parent.name.removeprefix("node"))

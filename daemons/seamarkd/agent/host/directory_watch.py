@@ -22,16 +22,16 @@ from seamarkd.agent.rules.state import Node
 
 INTERVAL = 5.0
 PROBLEM_AFTER = 10.0
-"""Seconds without an answer after which ``seamark status`` names the directory."""
+"""Seconds without a response after which ``seamark status`` reports the directory as a problem."""
 PATIENCE = 2.0
-"""Seconds for which the agent stands still for a directory, once in each outage."""
+"""Maximum seconds that the agent blocks on an unresponsive directory, once per outage."""
 POLL = 0.1
 
 
 def try_directory(directory: str, write: bool) -> None:
-    """Returns when the directory's file system has answered, also with an error. A ``write`` leaves no file."""
+    """Blocks until the directory's file system responds, even with an error. A ``write`` probe leaves no file."""
     with contextlib.suppress(OSError, ValueError):
-        # Network file systems have no files without a name, but they pass this question on to their server.
+        # Network file systems lack O_TMPFILE, but they forward statvfs to their server.
         os.statvfs(directory)
         if write:
             os.close(os.open(directory, os.O_TMPFILE | os.O_WRONLY, 0o600))
@@ -49,8 +49,8 @@ class DirectoryWatch:
 
     Args:
         node: the jobs, and where their problems go.
-        own: a directory of the agent; empty: none. The agent needs that disk anyway, so it does not ask before each
-            use, which would delay the replacement of a rank.
+        own: a directory of the agent; empty: none. The agent needs that disk anyway, so it does not probe it before
+            each use, which would delay the replacement of a rank.
     """
 
     def __init__(self, node: Node, own: str = "") -> None:
@@ -61,13 +61,13 @@ class DirectoryWatch:
         """By job: the directory to which a rank of this node saves. The script may have chosen it."""
 
     def heard(self, message: SharedState) -> None:
-        """Takes the directory from a rank's report of a save."""
+        """Records the checkpoint directory named in a rank's save report."""
         if message.text and not message.version:
             with contextlib.suppress(msgspec.DecodeError, RecursionError):
                 self._saves[message.job] = msgspec.json.decode(message.text, type=SaveReport).directory
 
     def look(self) -> float:
-        """Reports the directories that hang, and tries the others again. Returns the seconds until the next look."""
+        """Reports hung directories and probes the others again. Returns the seconds until the next check."""
         jobs = self._node.jobs
         self._saves = {name: directory for name, directory in self._saves.items() if name in jobs}
         written = {
@@ -100,7 +100,7 @@ class DirectoryWatch:
         return not attempt.thread.is_alive()
 
     async def wait_for(self, *directories: str) -> None:
-        """Returns when all directories answer. If they do so at once, no other task runs meanwhile."""
+        """Waits until all directories respond. Does not yield to the event loop if they respond promptly."""
         for directory in directories:
             if not self.answers(directory):
                 # A new attempt after each late answer would never end on a file system that is only slow.
@@ -109,7 +109,7 @@ class DirectoryWatch:
                     await asyncio.sleep(POLL)
 
     def _attempt(self, directory: str, *, write: bool) -> Attempt:
-        """The attempt that is under way, or a new one."""
+        """Returns the running probe of a directory, starting one if there is none."""
         attempt = self._attempts.get(directory)
         if attempt is None or not attempt.thread.is_alive():
             thread = threading.Thread(

@@ -34,7 +34,7 @@ def take_error(path: Path) -> str:
 
 
 def message_of(text: bytes) -> str:
-    """The message in the text of an error file. Handlers of other programs may write what they want."""
+    """Extracts the message from an error file. Returns "" for other formats, which custom handlers may write."""
     try:
         found = json.loads(text)["message"]
         message = found["message"] if isinstance(found, dict) else found

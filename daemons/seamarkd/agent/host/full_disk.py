@@ -23,11 +23,11 @@ log = logging.getLogger(__name__)
 KEPT_FREE = 64 << 20
 """Bytes that must be free for the logs of running jobs."""
 KEPT_SHARE = 20
-"""On a small disk, the size of the disk divided by this is enough."""
+"""On a small disk, only ``1 / KEPT_SHARE`` of its size must be kept free."""
 F_SETSIG = 10
-"""fcntl(2). Python's module has no name for it."""
+"""The ``F_SETSIG`` command of fcntl(2)."""
 FULL = 1 << 16
-"""With fewer free bytes, a process may have failed because the disk was full."""
+"""Free bytes below which a disk counts as full, and thus as a possible cause of a worker's failure."""
 
 
 def missing_bytes(size: int, free: int) -> int:

@@ -1,4 +1,7 @@
-"""The GPUs of this host, and the variables by which a worker sees those that ``coordinator/model/gpus.py`` chose."""
+"""Lists this host's GPUs, and sets the environment variables that make a job's GPUs visible to its workers.
+
+``coordinator/model/gpus.py`` assigns the GPUs.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class UsableGpu(NamedTuple):
 def usable_gpus(root: Path) -> list[UsableGpu]:
     """The GPUs that this process may open, in the order of the PCI bus, in which CUDA numbers GPUs of the same model.
 
-    Under Slurm's ConstrainDevices, the files of the others are there too, but CUDA gives them no numbers.
+    Under Slurm's ConstrainDevices, inaccessible GPUs still have device files, but CUDA gives them no index.
     """
     driver, found = root / "proc/driver/nvidia", []
     for file in sorted(driver.glob("gpus/*/information")):
@@ -37,7 +40,7 @@ def usable_gpus(root: Path) -> list[UsableGpu]:
 
 
 def job_environment(env: Mapping[str, str], gpus: AgentGpus, assigned: Sequence[str] | None) -> dict[str, str]:
-    """A job's environment on this node: it shows all GPUs of the agent, those of the job first.
+    """Returns a job's environment on this node, with all of the agent's GPUs visible and the job's listed first.
 
     Args:
         env: the environment with which the job was submitted.

@@ -1,4 +1,4 @@
-"""Whether an upgrade has replaced the Seamark of a job whose keeper has no copy of it."""
+"""Whether an upgrade has replaced the Seamark of a job whose fork server has no copy of it."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ TIMEOUT = 20.0
 
 
 async def was_replaced(spec: JobSpec, keeper_start: int, *, is_older: bool) -> bool:
-    """Whether the job's Seamark was installed after its keeper began. True also if that can't be found out.
+    """Whether the job's Seamark was installed after its fork server began. True also if that can't be found out.
 
     Args:
         spec: the job, whose interpreter may have another Seamark than this agent, or none.
         keeper_start: as in ``ProcessId``.
-        is_older: the keeper is of an earlier release than this agent.
+        is_older: the fork server is of an earlier release than this agent.
     """
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - keeper_start / os.sysconf("SC_CLK_TCK")
     try:
@@ -46,8 +46,8 @@ def _was_replaced(spec: JobSpec, since: float, is_older: bool) -> bool:
     origin = os.fsdecode(done.stdout.rstrip(b"\n").rpartition(b"\n")[2])
     if not origin:
         return False
-    # The times of files don't show an upgrade that has renamed a directory above them, or turned a link.
+    # The times of files don't show an upgrade that has renamed a directory above them, or changed a symlink.
     if is_older and Path(origin).samefile(seamark.__file__):
         return True
-    # Installers may keep the time of modification, but can't keep this one.
+    # Installers may preserve mtime, but can't preserve ctime.
     return any(path.stat().st_ctime > since for path in Path(origin).parent.rglob("*.py"))

@@ -1,11 +1,12 @@
-"""Finds and ends processes of this node's jobs that no record names: their agent has lost its files.
+"""Finds and kills job processes on this node that have no record, because their agent lost its state files.
 
 A missing file does not prove that nothing runs, so an agent asks the kernel when it starts. It leaves the processes
 that it finds alone until their job starts here again. Then it ends them first, so that no rank runs twice.
 
-A worker's progress page says which job it belongs to; the worker, its keeper and its children have a descriptor of the
-page. All that a worker has started carries its mark. A keeper is found by its command line. Processes of other users
-are left out."""
+A worker's progress page says which job it belongs to; the worker, its fork server and its children have a descriptor of
+the page. All that a worker has started carries its mark. A fork server is found by its command line. Processes of other
+users are left out.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ class LivingWorker(Struct, frozen=True):
 
 
 class LivingKeeper(Struct, frozen=True):
-    """A living keeper, and the path of its socket."""
+    """A running fork server, and the path of its socket."""
 
     job: str
     socket: str
@@ -61,10 +62,10 @@ class LivingKeeper(Struct, frozen=True):
 
 
 def without_agents(run: Path) -> list[Leftovers]:
-    """The processes of a suite whose daemons have all ended, by agent.
+    """Finds the leftover processes of a cluster whose daemons have all exited, grouped by agent.
 
     Args:
-        run: the suite's run directory.
+        run: the cluster's run directory.
     """
     found = {Path(page.door.removeprefix("ipc://")).parent for pid in _own_processes(run) for page in _identities(pid)}
     for pid in _own_processes(run):
@@ -74,11 +75,11 @@ def without_agents(run: Path) -> list[Leftovers]:
 
 
 class Leftovers:
-    """The processes without a record of one agent.
+    """The processes of one agent's jobs for which the agent has no record.
 
     Args:
         address: the agent's socket for workers.
-        run_directory: where its keepers listen.
+        run_directory: where its fork servers listen.
         recorded: the jobs that have a record.
     """
 
@@ -90,7 +91,10 @@ class Leftovers:
         self.jobs = found.difference(recorded)
 
     def keeper_at(self, socket: str, recorded: ProcessId) -> ProcessId:
-        """The process of the keeper with this socket. A record does not name a keeper that was still importing."""
+        """The process of the fork server with this socket.
+
+        A record does not name a fork server that was still importing.
+        """
         found = [keeper.process for keeper in self._keepers if keeper.socket == socket]
         return found[0] if found and recorded not in found else recorded
 
@@ -104,7 +108,7 @@ class Leftovers:
             log.error("job %s: processes that not even SIGKILL ended: %s", job, [process.pid for process in left])
 
     def time_to_stop(self) -> float:
-        """The most seconds that the keepers need after SIGTERM, with the last saves of their jobs."""
+        """Maximum seconds that the fork servers need to stop after SIGTERM, including emergency checkpoints."""
         return max((longest_stop(_environment(keeper.process.pid)) for keeper in self._keepers), default=0.0)
 
     def stop(self, grace: float) -> set[str]:
@@ -143,7 +147,7 @@ def workers(address: str) -> list[LivingWorker]:
 def group_by_worker(
     address: str, pages: Iterable[Identity], marked: Mapping[ProcessId, int], living: Iterable[ProcessId]
 ) -> list[LivingWorker]:
-    """Which process belongs to which worker.
+    """Groups running processes by the worker that they belong to.
 
     Args:
         address: of the workers' agent.
@@ -163,7 +167,7 @@ def group_by_worker(
 
 
 def keepers(directory: Path) -> list[LivingKeeper]:
-    """The living keepers that were started with a socket in this directory, whether it still exists or not."""
+    """The living fork servers that were started with a socket in this directory, whether it still exists or not."""
     found: dict[int, LivingKeeper] = {}
     for pid in _own_processes(directory):
         for process in _process_id(pid):
@@ -175,7 +179,7 @@ def keepers(directory: Path) -> list[LivingKeeper]:
 
 
 def keeper_of(command: list[str], directory: Path, process: ProcessId) -> LivingKeeper | None:
-    """The keeper with this command line; None if it belongs to another directory, or is no keeper."""
+    """Parses a fork server's command line. Returns None for other programs and other socket directories."""
     options = dict(itertools.pairwise(command))
     socket = options.get("--socket", "")
     is_keeper = any(word.endswith(KEEPER_PROGRAM) for word in command[:4]) and "--job" in options
@@ -185,7 +189,7 @@ def keeper_of(command: list[str], directory: Path, process: ProcessId) -> Living
 
 
 def _own_processes(run: Path) -> Iterator[int]:
-    """This user's processes that see this directory: a container may have another one of the same name."""
+    """Yields this user's PIDs that see the same directory ``run``. In a container the path may lead elsewhere."""
     user = os.geteuid()
     for name in os.listdir("/proc"):
         if name.isdecimal():
@@ -203,7 +207,7 @@ def _command(pid: int) -> list[str]:
 
 
 def _environment(pid: int) -> dict[str, str]:
-    """The variables with which the process was started; empty if it has ended."""
+    """Returns the environment with which a process was started; empty if it has exited."""
     try:
         return psutil.Process(pid).environ()
     except psutil.Error:
@@ -211,7 +215,7 @@ def _environment(pid: int) -> dict[str, str]:
 
 
 def _options(pid: int) -> dict[str, str]:
-    """Each word of a command line, with the next one."""
+    """Maps each argument of a process's command line to the following one, to look up option values."""
     return dict(itertools.pairwise(_command(pid)))
 
 
@@ -240,12 +244,12 @@ def _identity(path: str) -> Identity | None:
 
 
 def _runs(process: ProcessId) -> bool:
-    """Whether the process lives; a zombie does not."""
+    """Whether the process is running and is not a zombie."""
     return lives(process) and processes.lives(process.pid)
 
 
 def _process_id(pid: int) -> list[ProcessId]:
-    """Empty if the process has ended."""
+    """Returns a list holding the ``ProcessId`` of ``pid``, or an empty list if the process has exited."""
     try:
         return [ProcessId(pid, start_time(pid))]
     except OSError:
@@ -253,7 +257,7 @@ def _process_id(pid: int) -> list[ProcessId]:
 
 
 def _parent(pid: int) -> int:
-    """0 if the process has ended."""
+    """Returns the parent PID of a process, or 0 if the process has exited."""
     try:
         return int(stat_fields(pid)[1])
     except OSError:

@@ -1,4 +1,4 @@
-"""Where the logs of this host's jobs are. The agent writes it to the state directory, and ``seamark logs`` reads it.
+"""Records each job's log directory in the state directory, where ``seamark logs`` looks it up.
 
 ``--log-dir`` can be any directory. The default is ``logs``, beside the file that names the log directory.
 """
@@ -15,7 +15,7 @@ from seamark._base.files import write
 log = logging.getLogger(__name__)
 
 RECORD = ".seamark-log-dir"
-"""In the job's own directory: the path of the log directory and a newline."""
+"""Name of the file, in a job's state directory, that holds the path of its log directory and a newline."""
 
 
 def record_log_directory(jobs_directory: Path, job: str, log_dir: str) -> None:

@@ -17,7 +17,7 @@ FILE_NAME = re.compile(r"rank_(\d+)(?:\.generation_(\d+))?(?:\.seamark\d*)?\.log
 TAIL_LINES = 20
 TAIL_BYTES = 16_384
 C_STACK = re.compile(r"\nCurrent thread's C stack trace .*\n(?:  .*\n)*")
-"""From Python 3.14 on, a crash writes this after Python's own stack, which it would push out of the last lines."""
+"""Matches the C stack trace that Python 3.14+ prints on a crash. It would push Python's stack out of the log tail."""
 
 
 def log_path(spec: JobSpec, slot: Slot, generation: int) -> Path:
@@ -44,8 +44,11 @@ def log_tail(path: Path) -> list[str]:
 
 
 def failure_log(path: Path, error: str = "", rank: str = "") -> list[str]:
-    """What to report of a failed worker's log: the last lines, the line about a launcher's rank, the exception that
-    the script has recorded in an error file, and whether the disk is full."""
+    """Returns the lines to report for a failed worker.
+
+    These are the tail of its log, the line ``rank`` about a failed launched rank, the exception ``error`` from its
+    error file, and a warning if the disk is full.
+    """
     recorded = [*filter(None, [rank]), *([f"{RECORDED_ERROR} {error}"] if error else [])]
     return [*log_tail(path), *recorded, *([f"{LOG_DISK_FULL} ({path.parent})"] if is_full(path.parent) else [])]
 

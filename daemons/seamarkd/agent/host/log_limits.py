@@ -31,7 +31,7 @@ from seamarkd.agent.host.own_logs import JOBS_DIRECTORIES, create_log, is_own_op
 log = logging.getLogger(__name__)
 
 BLOCK = 4_096
-"""Bytes. Only whole blocks can be freed."""
+"""File system block size in bytes. Only whole blocks can be freed."""
 CHECK_INTERVAL = 1.0
 """Seconds between two checks. A file may exceed its limit by what its worker writes in this time."""
 ROOM_INTERVAL = 30.0
@@ -61,7 +61,7 @@ def bytes_to_free(size: int, allocated: int, limit: int) -> int:
     Args:
         size: the length of the file.
         allocated: its disk space.
-        limit: the most disk space that it may have.
+        limit: its maximum disk space.
     """
     return 0 if allocated <= limit else max(0, size - limit // 2) // BLOCK * BLOCK
 
@@ -126,7 +126,7 @@ class LogWatch:
     It has its own thread, so that a slow disk delays no heartbeat.
 
     Args:
-        limit: the most disk space of a file, in bytes.
+        limit: the maximum disk space of a file, in bytes.
         jobs_directory: has a directory for each job; empty: none.
     """
 
@@ -136,7 +136,7 @@ class LogWatch:
         self._jobs_directories = [state / name for name in JOBS_DIRECTORIES] if jobs_directory else []
         self._make_room_at = 0.0
         self._files: Mapping[str, frozenset[Path]] = {}
-        """By job. The mapping is replaced, never changed: the thread reads it at any time."""
+        """The log files of each job. The mapping is replaced rather than mutated, because the thread reads it."""
         self._finished: queue.SimpleQueue[Path] = queue.SimpleQueue()
         """Files that are complete and need a last check."""
         self._failed: set[Path] = set()
@@ -145,7 +145,7 @@ class LogWatch:
         self._thread: threading.Thread | None = None
 
     def watch(self, job: str, paths: Iterable[Path]) -> None:
-        """Sets the files of a job; none once the job has ended."""
+        """Sets the log files to monitor for a job. Pass no paths once the job has ended."""
         before, now = self._files.get(job, frozenset()), frozenset(paths)
         others = {name: files for name, files in self._files.items() if name != job}
         self._files = {**others, job: now} if now else others

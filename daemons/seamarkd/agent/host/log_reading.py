@@ -24,7 +24,7 @@ from seamarkd.agent.host.own_logs import has_marks, identity, is_own, is_own_ope
 
 BLOCK = 1 << 16
 OTHERS_LISTED = 64
-"""Logs of ranks whose slots are on other nodes, in an agent's list."""
+"""Maximum number of logs that an agent lists for ranks whose slots are on other nodes."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -46,7 +46,7 @@ class Piece:
     stream_changes: list[int]
 
     def first(self, length: int) -> Piece:
-        """The first so many bytes of this piece."""
+        """Returns this piece truncated to ``length`` bytes."""
         return Piece(self.offset, self.size, self.data[:length], [at for at in self.stream_changes if at < length])
 
 
@@ -75,12 +75,12 @@ def _own(directory: Path, files: list[LogFile]) -> list[LogFile]:
 
 
 def by_rank(files: Iterable[Log]) -> dict[int, list[Log]]:
-    """The logs of each rank. They have to be sorted by rank."""
+    """Groups logs by rank. ``files`` must be sorted by rank."""
     return {rank: list(group) for rank, group in itertools.groupby(files, lambda file: file.rank)}
 
 
 def list_logs(directory: Path, order: ListLogs, node: str) -> list[RankLog]:
-    """What an agent answers to ``ListLogs``."""
+    """Lists the rank logs in ``directory`` in reply to a ``ListLogs`` request."""
     files = _named(directory)
     wanted = [file for file in files if file.rank in set(order.ranks)]
     if order.newest:
@@ -99,7 +99,7 @@ def list_logs(directory: Path, order: ListLogs, node: str) -> list[RankLog]:
 
 
 def read_piece(directory: Path, order: ReadLog, node: str) -> LogPiece:
-    """What an agent answers to ``ReadLog``.
+    """Reads one block of a rank's log in reply to a ``ReadLog`` request.
 
     Raises:
         OSError: there is no such log, or it can't be read.
@@ -139,7 +139,7 @@ def read_from(path: Path, offset: int, lines: int = 0) -> Piece:
 
 
 def _stream_changes(log: Path, offset: int, block: bytes) -> list[int]:
-    """Without a copy of stderr, all of a log counts as stdout."""
+    """Returns the positions where a log block switches streams. Without a stderr copy, all counts as stdout."""
     with suppress(OSError), closing(_open(stderr_copy(log))) as copy:
         return stream_changes(block, os.pread(copy.fileno(), len(block), offset))
     return []
@@ -156,18 +156,21 @@ def _beginning(file: FileIO, order: ReadLog, size: int) -> int:
 
 
 def _open(path: Path) -> FileIO:
-    """Raises OSError for anything but a file, also for a link to one."""
+    """Opens a regular file for reading. Raises OSError for anything else, including a symlink."""
     file = FileIO(
         path, opener=lambda name, _: os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     )
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         file.close()
-        raise FileNotFoundError(errno.ENOENT, f"{path.name} is no file")
+        raise FileNotFoundError(errno.ENOENT, f"{path.name} is not a regular file")
     return file
 
 
 def read_block(file: FileIO, offset: int, end: int) -> tuple[int, bytes]:
-    """The next block and its offset. It skips a part that was deleted, even during the read, up to the next line."""
+    """Reads the next block of a log and returns its offset and data.
+
+    If that part of the file was freed, even during the read, skips to the next complete line.
+    """
     if offset == 0:
         offset = len(label_of(file.fileno()))
     while True:

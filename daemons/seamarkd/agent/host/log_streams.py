@@ -7,13 +7,14 @@ import re
 LINE = re.compile(rb"[^\n]*\n|[^\n]+")
 COPIED = re.compile(rb"[^\0]+")
 TORCH_MESSAGE = re.compile(rb"(\[rank\d+\]:)?\[[IWEF]\d{3,4} [\d:.]+ \S+:\d+\] ")
-"""The beginning of a line that torch's C++ code writes to stderr. No copy has these."""
+"""Matches the start of a line that torch's C++ code writes to stderr. The stderr copy lacks these lines."""
 
 
 def stream_changes(block: bytes, copy: bytes) -> list[int]:
-    """The positions in a block of a log at which the other stream begins. The first one begins stderr.
+    """Returns the positions at which a log block switches between stdout and stderr, starting in stdout.
 
-    ``copy`` is the same part of the copy. It counts only where it equals the log: it may be that of an earlier log.
+    ``copy`` is the same byte range of the stderr copy. It is used only where it equals the log, because it may belong
+    to an earlier log.
     """
     changes: list[int] = []
     for line in LINE.finditer(block):

@@ -1,6 +1,6 @@
-"""Asks a cloud's metadata service when this virtual machine stops, by the protocol of its provider.
+"""Queries a cloud provider's metadata service for events that will stop this virtual machine.
 
-Only events that take the machine's memory away count. A pause or a live migration ends no process.
+Only events that lose the machine's memory are reported. A pause or a live migration does not kill any process.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class Event(NamedTuple):
-    """Something that stops this host.
+    """An announced event that will stop this host, such as a preemption or a reboot.
 
     Attributes:
         at: its Unix time; None means that it may happen at any moment.
@@ -56,7 +56,7 @@ class Aws:
         description: str = ""
 
         def is_of_network(self) -> bool:
-            """Maintenance of the power ends with a reboot, that of the network does not. They have the same code."""
+            """Whether this is network maintenance. Power maintenance has the same code, but causes a reboot."""
             text = self.description.lower()
             return self.code == "system-maintenance" and "network" in text and not re.search("power|reboot", text)
 
@@ -66,7 +66,7 @@ class Aws:
         self._is_ec2 = False
 
     def events(self, now: float) -> Iterator[Event]:
-        """The events, the most urgent kind first, so that an error about another kind does not hide it."""
+        """Yields the pending events, most urgent kind first, so that a later failed query cannot hide them."""
         if not self._is_ec2:
             self._renew_token()
             # Status 404 means "no event" below, but any other web server would answer that, too.
@@ -92,13 +92,13 @@ class Aws:
             return status, body
         if why_not := self._renew_token():
             raise AnswerError(
-                f"it needs a token and gives none ({why_not}); in a container, raise the instance's "
+                f"it requires a token but did not issue one ({why_not}); in a container, raise the instance's "
                 "HttpPutResponseHopLimit to 2"
             )
         return ask()
 
     def _renew_token(self) -> str:
-        """Returns why there is no token, or nothing. An instance that allows IMDSv1 answers without one."""
+        """Fetches an IMDSv2 token. Returns the reason on failure, otherwise "". IMDSv1 works without a token."""
         self._token = ""
         try:
             status, body = fetch(f"{self._address}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "21600"}, "PUT")
@@ -114,7 +114,7 @@ class Google:
     """Compute Engine: preemption, and host maintenance that stops the machine. Neither notice has a time."""
 
     PREEMPTION = 150.0
-    """Seconds that a preempted machine has at most: 120 if it was created with this notice, and 30 to shut down."""
+    """Maximum seconds left after a preemption notice: an optional notice period of 120, plus 30 to shut down."""
     MAINTENANCE = 60.0
     MAINTENANCE_WITH_GPUS = 3_600.0
 
@@ -122,15 +122,15 @@ class Google:
         self._address = f"{address}/computeMetadata/v1/instance"
         self._ahead = self.MAINTENANCE_WITH_GPUS if has_gpus else self.MAINTENANCE
         self._earliest_stop: float | None = None
-        """Counted from the last answer without maintenance. Before such an answer, the age of a notice is unknown."""
+        """Earliest time of a maintenance stop, based on the last reply without a notice; None before such a reply."""
 
     def events(self, now: float) -> Iterator[Event]:
-        """See ``Aws.events``."""
+        """Yields the pending preemption and maintenance events, most urgent first."""
         preempted = self._get("preempted")
         if preempted == "TRUE":
             yield Event("preempted", now + self.PREEMPTION, may_be_sooner=True)
         elif preempted != "FALSE":
-            raise AnswerError("the page preempted says neither TRUE nor FALSE")
+            raise AnswerError("the 'preempted' endpoint returned neither TRUE nor FALSE")
         maintenance = self._get("maintenance-event")
         if maintenance.startswith("TERMINATE"):
             yield Event(maintenance, self._earliest_stop)
@@ -142,12 +142,12 @@ class Google:
 
 
 class Azure:
-    """Scheduled Events. The list also has the events of other machines of the same scale set or availability set."""
+    """Azure Scheduled Events. The service also lists events of other VMs in the scale set or availability set."""
 
     STOPPING = ("Preempt", "Terminate", "Redeploy", "Reboot")
-    """The most urgent kind is first."""
+    """The event types that stop the machine, most urgent first."""
     FIRST_TIMEOUT = 130.0
-    """Seconds. The first request turns the service on, which may take two minutes."""
+    """Timeout in seconds for the first request, which enables the service and may take two minutes."""
 
     class _Scheduled(msgspec.Struct, rename="pascal"):
         event_id: str
@@ -163,7 +163,7 @@ class Azure:
         """Events that had started before the first answer. A reboot is still listed for a while after it."""
 
     def events(self, now: float) -> Iterator[Event]:
-        """See ``Aws.events``."""
+        """Yields the scheduled or newly started events that stop this machine, most urgent first."""
         # Events name the machine as Azure does, which need not be its host name.
         self._name = self._name or self._get("instance/compute/name", "api-version=2021-02-01&format=text")
         body = self._get("scheduledevents", "api-version=2020-07-01", self.FIRST_TIMEOUT if self._over is None else 0.0)
@@ -187,7 +187,9 @@ class _AzureDocument(msgspec.Struct, rename="pascal"):
 
 
 def fetch(url: str, headers: Mapping[str, str], method: str = "GET", *, timeout: float = 0.0) -> tuple[int, str]:
-    """The status and the body, as far as it arrives within ``timeout`` seconds (by default ``TIMEOUT``).
+    """Sends an HTTP request and returns the status and as much of the body as arrives in time.
+
+    ``timeout`` is in seconds and defaults to ``TIMEOUT``.
 
     Raises:
         OSError: there is no answer.
@@ -205,7 +207,7 @@ def fetch(url: str, headers: Mapping[str, str], method: str = "GET", *, timeout:
 
 
 def _read(response: http.client.HTTPResponse) -> bytes:
-    """A server that sends byte by byte, or never ends its answer, must not delay a notice without end."""
+    """Reads a response body with a deadline, so that a slow or endless response cannot delay a notice forever."""
     deadline = time.monotonic() + TIMEOUT
     body = response.read1(LONGEST_ANSWER)
     try:
@@ -240,7 +242,7 @@ def _time_or_none(text: str) -> float | None:
 
 
 def _time(text: str) -> float:
-    """The time of an event that may be weeks away, and so must not count as imminent."""
+    """Parses an event's time. Raises AnswerError on failure, since an event weeks away must not count as imminent."""
     at = _time_or_none(text)
     if at is None:
         raise AnswerError(f"the time of an event can't be read: {text!r}")

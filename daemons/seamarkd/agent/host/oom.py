@@ -8,7 +8,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 class OomKills:
-    """The counter ``oom_kill`` of the cgroup that has this agent, its keepers and their workers.
+    """The counter ``oom_kill`` of the cgroup that has this agent, its fork servers and their workers.
 
     Args:
         file: ``memory.events`` (cgroup v2) or ``memory.oom_control`` (v1); None if the cgroup has neither.

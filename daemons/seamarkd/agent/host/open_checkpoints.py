@@ -12,13 +12,13 @@ from collections.abc import Collection
 from seamarkd.common.worker_exits import TIME_TO_FINISH_FILES
 
 CHECKPOINT = re.compile(r"\.(pt|pth|ckpt|bin|safetensors|distcp|pkl|pickle|npy|npz|zip|tar|onnx)(\.\w+)?$")
-"""Logs are open all the time, so only these names count."""
+"""Matches checkpoint file extensions. Other files, such as logs, may stay open for the whole run."""
 STALLED, PAUSE = 3.0, 0.02
-"""Seconds. A file that does not grow for so long probably waits for the dead rank."""
+"""Stall timeout and polling interval in seconds. A stalled write is probably waiting for the dead rank."""
 
 
 def being_written(pids: Collection[int]) -> set[tuple[str, str]]:
-    """The checkpoints that these processes have open for writing, with their positions. It touches no disk."""
+    """Returns the path and offset of each checkpoint that these processes have open for writing, using only /proc."""
     found = set()
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -33,7 +33,7 @@ def being_written(pids: Collection[int]) -> set[tuple[str, str]]:
 
 
 async def wait_for_checkpoints(pids: Collection[int]) -> None:
-    """Returns when the files that are open now are closed or have stalled, or when the time is up."""
+    """Waits until the checkpoints that these processes are writing are closed or stall, or until the timeout."""
     began = changed = time.monotonic()
     paths = dict(files := being_written(pids))
     while files and time.monotonic() < min(began + TIME_TO_FINISH_FILES, changed + STALLED):

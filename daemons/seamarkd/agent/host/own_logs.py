@@ -1,4 +1,4 @@
-"""Which log files Seamark created. It shortens and removes only these: ``--log-dir`` may hold the user's own files.
+"""Tracks which log files Seamark created. Only these are truncated or removed: ``--log-dir`` may hold user files.
 
 For each of these files, the directory ``.seamark-logs-UID`` beside them has a mark: an empty file. It is named after
 the log and the log's identity in the file system, so that a file that takes the log's name later is not Seamark's. If a
@@ -35,7 +35,7 @@ only those. If you remove this directory, Seamark leaves all of them unchanged, 
 """
 LIBC = ctypes.CDLL(None, use_errno=True)
 JOBS_DIRECTORIES = ("jobs", "standalone")
-"""In the state directory. Each has a directory for every job."""
+"""Subdirectories of the state directory that contain one directory per job."""
 AT_EMPTY_PATH = 0x1000
 MAX_HANDLE_SZ = 128
 STATX_BTIME = 0x800
@@ -90,7 +90,7 @@ def is_own(path: Path) -> bool:
 
 
 def identity_of(path: Path) -> str:
-    """Identifies a file for ever, also to other hosts with the same file system; empty if there is no such file."""
+    """Returns a file's permanent ID, valid on all hosts that share the file system; empty if the file is missing."""
     try:
         with closing(FileIO(path, opener=_open_path)) as file:
             return identity(file.fileno())
@@ -124,7 +124,7 @@ def _open_path(path: str, _: int) -> int:
 
 
 def _find(wanted: Path) -> tuple[Path | None, Path]:
-    """Seamark's file of this name or beside it, if there is one, and the first free name."""
+    """Returns Seamark's existing log for ``wanted`` (or None), and the path to use: that log or the first free name."""
     free = None
     for path in _names(wanted):
         # Look for the file before its mark: another agent may create both meanwhile.
@@ -145,7 +145,7 @@ def _names(wanted: Path) -> Iterator[Path]:
 
 
 def _create(path: Path) -> None:
-    """Creates a file that has its mark before its name, because several agents may want the same file.
+    """Creates a log file that is marked before it appears at ``path``, since several agents may race to create it.
 
     Raises:
         FileExistsError: the file exists by now, and is unchanged.
@@ -192,7 +192,7 @@ def _mark(path: Path, descriptor: int) -> Path:
 
 
 def identity(descriptor: int) -> str:
-    """Identifies a file for ever: the file system reuses the inode number alone."""
+    """Returns a permanent ID for an open file. The inode number alone is not enough, because it gets reused."""
     handle = ctypes.create_string_buffer(struct.pack("Ii", MAX_HANDLE_SZ, 0), 8 + MAX_HANDLE_SZ)
     mount = ctypes.c_int()
     if label := label_of(descriptor):

@@ -1,4 +1,4 @@
-"""Watches for a notice that this host will be taken away: a new file, a page, or an event of a cloud.
+"""Polls for a preemption notice for this host: a file, an HTTP endpoint, or a cloud metadata event.
 
 The watch has its own thread, because a network file system or a metadata service may not answer.
 """
@@ -27,27 +27,27 @@ log = logging.getLogger(__name__)
 FILE_INTERVAL = 0.1
 URL_INTERVAL = 5.0
 CLOUD_INTERVAL = 1.0
-"""Seconds between two looks. A cloud's notice may come only 30 seconds ahead."""
+"""Seconds between polls of a cloud metadata service. Its notice may come only 30 seconds ahead."""
 FAILURES = 3
-"""Failed looks in a row that make a problem. Metadata services are restarted now and then."""
+"""Consecutive failed polls after which a problem is reported. Metadata services restart occasionally."""
 TIME_TO_LEAVE = 5.0
 """Seconds before an event at which the workers must have ended, so that the agent can still report that."""
 LONGEST_BODY = 4_096
 LONGEST_REASON = 100
 HEADERS = {"Metadata-Flavor": "Google"}
-"""Google's metadata service requires it, and others ignore it."""
+"""HTTP header that Google's metadata service requires and other services ignore."""
 
 Look = Callable[[float], Iterable[Event]]
 """Returns the events that are announced at this Unix time."""
 
 
 class Notice(NamedTuple):
-    """The host has to drain now.
+    """A preemption notice that requires the host to drain now.
 
     Attributes:
-        why: a sentence.
+        why: a description for users.
         grace: the seconds that its workers have to save.
-        at_once: whether they must begin with that now, because the host may go sooner.
+        at_once: whether they must start saving immediately, because the host may stop sooner.
     """
 
     why: str
@@ -56,12 +56,13 @@ class Notice(NamedTuple):
 
 
 class NoticeWatch:
-    """Waits for one notice.
+    """Polls a source on a background thread until the first preemption notice arrives.
 
     Args:
         source: the value of ``agent.preemption_notice``.
         on_notice: called once, in the watch's thread.
-        on_problem: called in that thread with the reason why no notice can be read, and with nothing when it is over.
+        on_problem: called in that thread with the reason why no notice can be read, and with an empty string on
+            recovery.
         has_gpus: whether this host has GPUs, for which Google announces maintenance earlier.
     """
 
@@ -84,7 +85,7 @@ class NoticeWatch:
         threading.Thread(target=self._run, name="seamark-notice", daemon=True).start()
 
     def close(self) -> None:
-        """Ends the watch."""
+        """Stops polling for preemption notices."""
         self._closed.set()
 
     def _run(self) -> None:
@@ -108,7 +109,7 @@ class NoticeWatch:
                 return Notice(why, grace, event.may_be_sooner)
             if event not in self._logged:
                 self._logged.add(event)
-                log.warning("%s: its time is %s, so this node does not drain now", why, time.ctime(event.at))
+                log.warning("%s: it is scheduled for %s, so this node does not drain now", why, time.ctime(event.at))
         return None
 
     def _failed(self, error: Exception) -> None:
@@ -131,12 +132,12 @@ class NoticeWatch:
 def watch_this_host(
     source: str, on_notice: Callable[[Notice], None], on_problem: Callable[[str], None] = lambda problem: None
 ) -> NoticeWatch:
-    """A watch that knows whether this host has GPUs."""
+    """Starts a ``NoticeWatch`` for this host, detecting whether the host has GPUs."""
     return NoticeWatch(source, on_notice, on_problem, has_gpus=bool(agent_gpus(os.environ).names))
 
 
 def time_to_save(at: float | None, *, now: float, since: float) -> float | None:
-    """The seconds that workers get if an event makes the node drain now; None if the node goes on.
+    """Returns the workers' grace period in seconds if an event requires draining now, otherwise None.
 
     Workers never get less than after SIGTERM: an event may come late, and to kill them sooner would save nothing.
 
@@ -152,7 +153,7 @@ def time_to_save(at: float | None, *, now: float, since: float) -> float | None:
 
 
 def _look_at(source: str, *, has_gpus: bool) -> tuple[Look, float]:
-    """How to look at this source, and the seconds between two looks."""
+    """Returns the polling function for a notice source and its polling interval in seconds."""
     match cloud_of(source):
         case "aws", address:
             return Aws(address).events, CLOUD_INTERVAL
@@ -178,7 +179,7 @@ def _look_at_page(url: str, now: float) -> list[Event]:
 
 
 def is_notice(status: int, body: str) -> bool:
-    """Whether the answer of a metadata service is a notice. An empty page is none, and neither is Google's FALSE."""
+    """Whether an HTTP response is a preemption notice: status 200 with a body that is not empty or Google's FALSE."""
     return status == 200 and body.strip().upper() not in ("", "FALSE")
 
 

@@ -1,4 +1,4 @@
-"""Processes that are no children of this one: whether they live, how to end them, and how they ended."""
+"""Checks, kills and reads the exit status of processes that are not children of this process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _EXIT_CODE_AT = 60
 
 
 def lives(process: ProcessId) -> bool:
-    """Whether this process exists, and not another one with its number."""
+    """Whether the process still exists. The start time is compared to guard against PID reuse."""
     try:
         return start_time(process.pid) == process.start_time
     except (FileNotFoundError, ProcessLookupError):
@@ -105,7 +105,7 @@ def _of_pidfd(_pid: int, pidfd: int) -> int | None:
 
 
 def _of_zombie(pid: int, _pidfd: int) -> int | None:
-    """Field 52 of proc_pid_stat(5). Until the process is reaped, no other process gets its number."""
+    """Reads a zombie's wait status from field 52 of proc_pid_stat(5). Its PID is not reused until it is reaped."""
     try:
         fields = stat_fields(pid)
     except (FileNotFoundError, ProcessLookupError):

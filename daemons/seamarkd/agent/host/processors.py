@@ -1,4 +1,4 @@
-"""How many processors the agent and its workers can keep busy."""
+"""How many CPUs the agent and its workers can keep busy."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from seamarkd.agent.host.oom import CGROUPS
 
 @functools.cache
 def usable_processors() -> float:
-    """The processors that this process may use, or its cgroup's quota if that is less.
+    """Returns the number of CPUs that this process may use, limited by its cgroup's quota.
 
-    Cached, so that a replacement computes with as many threads as the worker before it, and gets the same last bits.
+    Cached, so that a replacement worker uses as many threads as its predecessor and gets bitwise identical results.
     """
     return min(len(os.sched_getaffinity(0)), cpu_quota(Path("/proc/self/cgroup").read_text()))
 
 
 def cpu_quota(cgroup: str, root: Path = CGROUPS) -> float:
-    """The lowest quota of a process's cgroup and of those above it, in processors; infinite if there is none.
+    """The lowest quota of a process's cgroup and of those above it, in CPUs; infinite if there is none.
 
     Args:
         cgroup: the content of ``/proc/<pid>/cgroup``.

@@ -1,9 +1,10 @@
-"""What the next start of an agent has to know: a record for each job, in a directory of the agent's own.
+"""The agent's persistent state: one record per job, from which a restarted agent recovers its jobs.
 
 The directory lies in the state directory: a cleaner of /tmp may remove the run directory while jobs run. Several hosts
-may share a state directory (a home directory on NFS), and a host may have several suites, so the directory is named
+may share a state directory (a home directory on NFS), and a host may have several clusters, so the directory is named
 after the node and the coordinator. Records name processes. After a reboot these are gone, and the agent removes the
-records. That is also why records are not synced to the disk."""
+records. That is also why records are not synced to the disk.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +40,11 @@ log = logging.getLogger(__name__)
 UNFINISHED = ".tmp"
 CODE = ".code"
 SNAPSHOTS = Path("/dev/shm") / f"seamark-{os.geteuid()}"
-"""Only ranks of release 0.2.0 keep their state here. Later ones use the job's memory (``keeper/base/memory.py``)."""
+"""Snapshot directory used only by release 0.2.0. Later releases use the job's memory (``keeper/base/memory.py``)."""
 
 
 class JobRecord(Struct):
-    """A job of this node, its keeper's socket, and the processes of its TCPStore and its keeper."""
+    """A job of this node, its fork server's socket, and the processes of its TCPStore and its fork server."""
 
     job: Job
     keeper_socket: str = field(name="keeper")
@@ -88,7 +89,7 @@ class JobRecords:
             _remove_snapshots(snapshots / self.snapshots(job).name)
 
     def read(self) -> list[JobRecord]:
-        """All records. The log names a file that can't be read, and the file stays.
+        """Reads all job records. An unreadable file is logged, skipped and left in place.
 
         An agent that was killed may have left unfinished files, which are removed.
         """
@@ -118,7 +119,7 @@ class JobRecords:
         return self._path(job).with_suffix(CODE)
 
     def snapshots(self, job: str) -> Path:
-        """The directory in which ranks of release 0.2.0 keep the states of the job's training."""
+        """The directory in which ranks of release 0.2.0 keep the job's snapshots."""
         return self._snapshots / quote(job, safe="")
 
     def error_file(self, job: str, incarnation: str) -> Path:
@@ -133,7 +134,7 @@ class JobRecords:
 
 
 def _remove_code(directory: Path) -> None:
-    """On a network file system, removing some hundred files would keep the agent from its heartbeats."""
+    """Removes a job's copy of Seamark on a thread, since on a network file system this would delay heartbeats."""
     # No job has this name, because the names of jobs are quoted.
     removed = directory.with_name(f"@{secrets.token_hex(4)}{CODE}")
     with contextlib.suppress(OSError):
@@ -142,7 +143,7 @@ def _remove_code(directory: Path) -> None:
 
 
 def remove_snapshots_of_killed_runs() -> None:
-    """Frees the memory that standalone runs have left. The name of each directory says whose it is."""
+    """Removes snapshots that killed standalone runs left in shared memory. Directory names identify their owners."""
     with contextlib.suppress(OSError):
         status = SNAPSHOTS.lstat()
         # Each user can make a directory or a link of this name.
@@ -170,7 +171,7 @@ def _remove_snapshots(directory: Path) -> None:
 
 
 LOCK_TIMEOUT = 10.0
-"""Seconds to wait until an agent that was killed has ended."""
+"""Seconds to wait for the state directory's lock, which a killed agent holds until it has exited."""
 LOCK_INTERVAL = 0.02
 NAME_LENGTH = 100
 IN_RUN_DIRECTORY = ("epoch", "draining", "jobs/*.json")
@@ -183,7 +184,7 @@ def state_directory_of(state: Path, node: str, coordinator: str) -> Path:
     Args:
         state: the state directory.
         node: the node's name.
-        coordinator: the address of the suite's coordinator, as ``lasting_name`` has it.
+        coordinator: the address of the cluster's coordinator, as ``lasting_name`` has it.
     """
     suite = hashlib.blake2b(f"{node} {coordinator}".encode(), digest_size=4).hexdigest()
     path = state / "agents" / f"{quote(node, safe='')[:NAME_LENGTH]}-{suite}"
@@ -193,7 +194,7 @@ def state_directory_of(state: Path, node: str, coordinator: str) -> Path:
 
 
 def keep_for(state: Path, node: str, former: str, coordinator: str) -> None:
-    """Gives a node's agent its present directory also under another coordinator, so that it keeps its workers.
+    """Links an agent's state directory to its path under a new coordinator, so that the agent keeps its workers.
 
     No agent may use the directory now. The arguments are those of ``state_directory_of``.
     """
@@ -227,14 +228,14 @@ class StateDirectory:
         if not noted.exists():
             _move_older(run, path)
         elif noted.read_text() != boot:
-            log.info("this host was started again: the processes of its jobs are gone")
+            log.info("this host was rebooted: the processes of its jobs are gone")
             (path / "draining").unlink(missing_ok=True)
             records = JobRecords(path / "jobs")
             for record in records.read():
                 records.remove(record.job.name)
         noted.write_text(boot)
         self.epoch = next_epoch(path / "epoch")
-        """Rises with every start of this agent."""
+        """The agent's epoch, which increases with every start."""
 
     def close(self) -> None:
         """Unlocks the directory."""
@@ -251,8 +252,8 @@ def _locked(directory: Path) -> int:
             if time.monotonic() > deadline:
                 os.close(descriptor)
                 raise StateError(
-                    f"{directory} is used by another agent of this node, which runs: stop it, or give this one another "
-                    "name (agent.node) or state directory (paths.state)"
+                    f"{directory} is used by another agent of this node that is still running: stop that agent, or "
+                    "give this one another name (agent.node) or state directory (paths.state)"
                 ) from None
             time.sleep(LOCK_INTERVAL)
         except OSError as error:
@@ -264,9 +265,9 @@ def _locked(directory: Path) -> int:
 
 
 def _move_older(run: Path, state: Path) -> None:
-    """Takes over the files of release 0.1.0.
+    """Migrates the state files of release 0.1.0 from the run directory to the state directory.
 
-    The records of jobs are removed there, because they hold environments, and no agent would remove them later.
+    The old job records are deleted, because they contain environment variables and no agent would remove them later.
     """
     for old in (path for pattern in IN_RUN_DIRECTORY for path in run.glob(pattern)):
         new = state / old.relative_to(run)

@@ -20,16 +20,16 @@ OF_HARDWARE = {
     48: "a double-bit error in its memory",
     62: "its micro-controller has halted",
     64: "a row of its memory could not be remapped",
-    74: "an error of NVLink",
+    74: "an NVLink error",
     79: "it has fallen off the bus",
     95: "an uncontained error in its memory",
     110: "a security fault",
-    119: "its system processor does not answer",
-    120: "an error of its system processor",
-    136: "the training of a link has failed",
+    119: "its GPU System Processor (GSP) does not respond",
+    120: "an error in its GPU System Processor (GSP)",
+    136: "link training failed",
     140: "an unrecovered error in its memory",
     143: "it could not be initialized",
-    151: "its keys could not be changed",
+    151: "key rotation failed",
     156: "a part of it was retired",
     158: "a fatal timeout",
 }
@@ -40,7 +40,7 @@ GPUs: 109, caused by programs, and 155, caused by a link going to sleep. Wheneve
 also logs Xid 154.
 """
 OF_NEW_NVLINKS = range(144, 151)
-"""Their line says whether they are fatal."""
+"""The Xids of newer NVLink generations. Their log line says whether the error is fatal."""
 RECOVERY_ACTION = 154
 MOST_RECORDS = 50_000
 """The maximum number of records read in one scan of the kernel log. Some drivers log endlessly."""
@@ -51,7 +51,10 @@ _XID = re.compile(r"\b(S?Xid) \(PCI:([0-9a-f]{4,}:[0-9a-f]{2}:[0-9a-f]{2})[^)]*\
 
 
 def xid_problem(line: str, addresses: Collection[str] | None) -> str:
-    """What a line of the log says against the devices with these PCI addresses, or against any; empty if nothing."""
+    """Describes the hardware error in a kernel log line, or returns an empty string.
+
+    Only devices with these PCI ``addresses`` count; None selects all devices.
+    """
     found = _XID.search(line)
     if found is None or (addresses is not None and found[2].lower() not in addresses):
         return ""
@@ -59,7 +62,7 @@ def xid_problem(line: str, addresses: Collection[str] | None) -> str:
     if kind == "SXid":
         device, what = "NVSwitch", "a fatal error" if rest.startswith(", Fatal") else ""
     elif number in OF_NEW_NVLINKS and re.search(r"\bFatal\b", rest):
-        device, what = "GPU", "a fatal error of NVLink"
+        device, what = "GPU", "a fatal NVLink error"
     elif number == RECOVERY_ACTION and re.search(r"\bto 0x\w+ \([^)]*(Reset|Reboot)", rest):
         device, what = "GPU", "it needs a reset or a reboot"
     else:
@@ -90,12 +93,12 @@ def own_addresses(environ: Mapping[str, str], root: Path = Path("/")) -> set[str
 
 
 def is_selected(names: Collection[str] | None, number: int, *uuids: str) -> bool:
-    """Whether a list as in CUDA_VISIBLE_DEVICES has this GPU. It may have only the beginning of a UUID."""
+    """Whether a ``CUDA_VISIBLE_DEVICES``-style list selects this GPU by index or UUID prefix. None selects all."""
     return names is None or any(name == str(number) or any(uuid.startswith(name) for uuid in uuids) for name in names)
 
 
 class XidWatch:
-    """Remembers the first such error since it began, or since ``forget``.
+    """Follows the kernel log and remembers the first hardware Xid since construction or the last ``forget``.
 
     Args:
         addresses: as for ``xid_problem``.
@@ -118,7 +121,7 @@ class XidWatch:
                 os.lseek(self._descriptor, 0, os.SEEK_END)
 
     def problem(self) -> str:
-        """Reads what is new. Returns the first error; empty if there was none."""
+        """Reads new kernel log records. Returns the first hardware error, or an empty string."""
         for _ in range(MOST_RECORDS):
             if self._problem or self._descriptor is None:
                 break

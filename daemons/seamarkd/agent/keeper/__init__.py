@@ -2,10 +2,10 @@
 
     <the job's python> keeper/__main__.py --socket PATH --job NAME [--linger SECONDS] [--preload MODULE,...]
 
-The keeper has the job's modules loaded and runs no second thread, so it can fork a worker at any time. It lives on when
-its agent ends, and keeps the exit codes. An agent connects to its unix socket, and asks it to start, signal and list
-processes, and to stop. The keeper reports every exit until the agent acknowledges it. Each packet is one JSON object,
-with file descriptors where the table says so. A request that is too long for a packet is sent as a file, whose
+The keeper has the job's modules loaded and runs no second thread, so it can fork a worker at any time. It keeps running
+when its agent ends, and keeps the exit codes. An agent connects to its unix socket, and asks it to start, signal and
+list processes, and to stop. The keeper reports every exit until the agent acknowledges it. Each packet is one JSON
+object, with file descriptors where the table says so. A request that is too long for a packet is sent as a file, whose
 descriptor comes with a short packet.
 
     request                                         answer, with the request's id
@@ -37,7 +37,8 @@ standard library and, by relative imports, each other. Importing them must not s
 neither works after a fork. The keeper knows nothing of ranks, restarts and policies, makes no network connection, and
 never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
 
-Each part imports only those below it. `__main__.py` keeps its path, because earlier releases start it by that.
+Each subpackage imports only those listed below it. `__main__.py` keeps its path, because earlier releases run that
+file.
 
     program   the command line
     server    the keeper's own process: requests, starts, exits, stops

@@ -1,4 +1,7 @@
-"""Starts the keeper by path. The interpreter needn't have Seamark: the keeper's modules are beside this file."""
+"""Starts the fork server by path.
+
+The interpreter needn't have Seamark: the fork server's modules are beside this file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The keeper's command line. It runs the keeper, or a worker or store that the keeper starts by exec."""
+"""The fork server's command line. It runs the fork server, or a worker or store that the fork server starts by exec."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def keep(options: argparse.Namespace) -> Task:
-    """Run the keeper. Returns only in its forked children, with what each has to run."""
+    """Run the fork server. Returns only in a forked child, with the task that the child must run."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     # An agent may send SIGHUP, to have the socket restored, while the modules are still being imported.
     signal.signal(signal.SIGHUP, lambda *_: None)
@@ -60,7 +60,7 @@ def keep(options: argparse.Namespace) -> Task:
 
 
 def main(argv: list[str]) -> Task:
-    """Returns in every process but the keeper itself, with what the process has to run."""
+    """Parse the command line and return the task for this process. Never returns in the fork server itself."""
     parser = argparse.ArgumentParser(prog="keeper", allow_abbrev=False)
     parser.add_argument("--socket", help="the unix socket to listen on")
     parser.add_argument("--job", help="the job's name, shown by ps")

@@ -1,6 +1,6 @@
 """The agent's core: takes messages of workers and daemons, and returns effects.
 
-Each message goes to the rules that it concerns. The core knows no socket, no process and no clock.
+Each message goes to the rules that it concerns. The core uses no sockets, processes or clocks.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Agent:
     # --- the coordinator -----------------------------------------------------------------------------------
 
     def from_coordinator(self, now: float, message: Message) -> list[Effect]:
-        """Handles a message of the coordinator."""
+        """Handles a message from the coordinator."""
         match message:
             case Acknowledged():
                 return self.answered(message.request)
@@ -126,12 +126,12 @@ class Agent:
         return []
 
     def answered(self, request: int) -> list[Effect]:
-        """A daemon has acknowledged the report with this number."""
+        """Handles a daemon's acknowledgement of the report numbered ``request``."""
         report = self.reports.acknowledged(request)
         return [*report.then, *self.workers.exit_acknowledged(report.effect.message)] if report is not None else []
 
     def welcomed(self, now: float) -> list[Effect]:
-        """The coordinator has restarted, or meets this agent for the first time: tells it which workers run."""
+        """Reports the running workers to a coordinator that has restarted or has just registered this agent."""
         # An exit may be the cause of a restart, which could be over before the report is repeated.
         effects: list[Effect] = [ToCoordinator(one) for one in self.reports.exits().values() if not one.replacement]
         for job in self.node.jobs.values():
@@ -143,7 +143,7 @@ class Agent:
         return effects
 
     def tell_jobs(self) -> list[Effect]:
-        """The coordinator was restored from a copy, which may be older than a job here: tells it all rosters."""
+        """Sends all rosters to a coordinator that was restored from a backup, which may predate this node's jobs."""
         return [
             ToCoordinator(told)
             for job in self.node.jobs.values()
@@ -151,14 +151,14 @@ class Agent:
         ]
 
     def stopped(self, now: float, job_name: str, *, final: bool) -> list[Effect]:
-        """The shell has stopped all workers of the job; with ``final`` also its store and keeper."""
+        """Handles the completion of a job's stop. With ``final``, its store and fork server have stopped too."""
         done, deferred = self.stops.stopped(job_name, final=final)
         return [*done, *(self.from_coordinator(now, deferred) if deferred is not None else [])]
 
     # --- the lighthouse ------------------------------------------------------------------------------------
 
     def from_lighthouse(self, now: float, message: Message) -> list[Effect]:
-        """Handles a message of the lighthouse; answers to workers are passed on."""
+        """Handles a message from the lighthouse; answers to workers are passed on."""
         match message:
             case Acknowledged():
                 return self.answered(message.request)
@@ -181,7 +181,7 @@ class Agent:
         return []
 
     def registered(self, now: float) -> list[Effect]:
-        """The lighthouse has restarted, or meets this agent for the first time: reports what it may not know."""
+        """Resends quorums, losses and workers to a lighthouse that has restarted or has just registered this agent."""
         effects = self.reports.forget_lighthouse()
         for job in self.node.jobs.values():
             if job.roster is None:
@@ -198,7 +198,7 @@ class Agent:
     # --- the workers ---------------------------------------------------------------------------------------
 
     def from_worker(self, now: float, incarnation: str, message: Message) -> list[Effect]:
-        """Handles a message of a worker; most are passed on to a daemon."""
+        """Handles a message from a worker; most are passed on to a daemon."""
         match message:
             case WorkerHello():
                 return self._greeted(incarnation, message)
@@ -220,7 +220,7 @@ class Agent:
                 return [ToWorker(incarnation, Refused(0, "BAD_REQUEST", sentence))]
 
     def _greeted(self, incarnation: str, hello: WorkerHello) -> list[Effect]:
-        """A worker has connected. Only workers that this agent started are let in."""
+        """Handles a ``WorkerHello``, accepting only workers that this agent started."""
         found = self.node.find(hello.job, hello.incarnation)
         if found is None or incarnation != hello.incarnation or found[1].member != hello.member:
             sentence = _not_ours(hello.member, hello.incarnation)
@@ -232,7 +232,7 @@ class Agent:
         return [*wrapped, WatchWorker(hello.job, incarnation), ToWorker(incarnation, Welcome(0))]
 
     def wrapped(self, job_name: str, incarnation: str) -> list[Effect]:
-        """A worker has entered ``seamark.Wrapper``: from now on it gets the job's failure events."""
+        """Records that a worker has entered ``seamark.Wrapper``, so that it receives the job's failure events."""
         found = self.node.find(job_name, incarnation)
         if found is None or found[1].wrapped:
             return []
@@ -242,7 +242,7 @@ class Agent:
         return [Remember(job_name), ToCoordinator(WorkerRegistered(job_name, worker.member, incarnation))]
 
     def _about_shards(self, route: str, message: ShardRequest | ShardsRequest | ReportFailure) -> list[Effect]:
-        """Passes the message on, if its sender is a worker of this agent and names itself correctly."""
+        """Forwards a data shard message to the coordinator, if it comes from a correctly identified local worker."""
         incarnation, _, consumer = route.partition("#")
         named = message.incarnation if isinstance(message, ReportFailure) else message.consumer
         sender = route if consumer and not isinstance(message, ReportFailure) else incarnation
@@ -262,9 +262,9 @@ class Agent:
         """Takes over a job from an earlier run of this agent.
 
         Args:
-            now: seconds.
+            now: the monotonic time in seconds.
             job: the job's record.
-            known: the incarnations that the job's keeper knows, alive or ended, with their process and when it was
+            known: the incarnations that the job's fork server knows, alive or ended, with their process and when it was
                 started. ``exited`` reports the ended ones.
             stopping: this agent was told to stop the job, and is doing so.
         """
@@ -295,7 +295,7 @@ class Agent:
         return effects
 
     def _end_again(self, job: Job, worker: Worker, *, there: bool) -> list[Effect]:
-        """The earlier agent had to end this worker, and may have been killed before it did."""
+        """Kills a worker that the previous agent was told to terminate, in case that agent died before doing so."""
         if not there:
             del job.workers[worker.incarnation]
         elif job.stopping is None:
@@ -303,7 +303,7 @@ class Agent:
         return []
 
     def _start_again(self, now: float, job: Job, worker: Worker) -> list[Effect]:
-        """The earlier agent was killed before it had started this worker."""
+        """Starts a worker that the previous agent died before starting, or reports it lost if the node is draining."""
         if not self.node.draining:
             return [StartWorker(job.name, worker.member, worker.incarnation)]
         del job.workers[worker.incarnation]

@@ -36,7 +36,7 @@ class TellWorkers(Struct, frozen=True):
 
 
 class StartWorker(Struct, frozen=True):
-    """Have the keeper start a worker process in ``pause`` seconds."""
+    """Have the fork server start a worker process in ``pause`` seconds."""
 
     job: str
     member: str
@@ -45,7 +45,7 @@ class StartWorker(Struct, frozen=True):
 
 
 class WatchWorker(Struct, frozen=True):
-    """Watch the worker's canary threads, or the ranks below it: by now its progress page names them."""
+    """Start monitoring the canary threads and launched ranks that the worker's progress page now lists."""
 
     job: str
     incarnation: str
@@ -74,13 +74,13 @@ class Introduce(Struct, frozen=True):
 
 
 class StartKeeper(Struct, frozen=True):
-    """Start a keeper for this job. It imports torch before the first worker is needed."""
+    """Start a fork server for this job. It imports torch before the first worker is needed."""
 
     job: str
 
 
 class WarmUp(Struct, frozen=True):
-    """Start the keeper of a job that runs elsewhere; with the order's imports, also its standby processes."""
+    """Start the fork server of a job that runs elsewhere; with the order's imports, also its standby processes."""
 
     order: KeepWarm
 
@@ -92,7 +92,7 @@ class TellImports(Struct, frozen=True):
 
 
 class StartStore(Struct, frozen=True):
-    """Have the keeper start the TCPStore service. ``fixed`` is the port that the user asked for, or 0."""
+    """Have the fork server start the TCPStore service. ``fixed`` is the port that the user asked for, or 0."""
 
     job: str
     incarnation: str
@@ -106,7 +106,7 @@ class Remember(Struct, frozen=True):
 
 
 class ForgetExit(Struct, frozen=True):
-    """Tell the keeper that the coordinator knows of this exit."""
+    """Tell the fork server that the coordinator knows of this exit."""
 
     job: str
     member: str
@@ -128,10 +128,10 @@ class AnswerLogs(Struct, frozen=True):
 
 
 class StopJobHere(Struct, frozen=True):
-    """Stop all workers of a job; with ``final`` also its store and keeper. The shell answers with ``stopped``.
+    """Stop all workers of a job; with ``final`` also its store and fork server. The shell answers with ``stopped``.
 
     ``patience``: seconds that the workers have to end by themselves before they get a signal.
-    ``hangs``: workers in plain loops are first asked where they are.
+    ``hangs``: workers in plain loops are first asked for their stack traces.
     """
 
     job: str
@@ -143,7 +143,7 @@ class StopJobHere(Struct, frozen=True):
 
 
 class SkipSave(Struct, frozen=True):
-    """End the last save of a job that is being stopped."""
+    """Cancel the emergency checkpoint of a job that is being stopped."""
 
     job: str
 

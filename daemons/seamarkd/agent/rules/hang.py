@@ -1,8 +1,9 @@
-"""When a worker hangs, judged by its progress page. All rules are pure: the page and the time come in.
+"""Hang detection rules. They do no I/O: their inputs are the worker's progress page and the current time.
 
-By default a job hangs when none of its ranks makes progress: takes steps, or works visibly. One rank without progress
-proves nothing, because it may wait for a rank on another node. So each agent reports its idle ranks, and the lighthouse
-acts once all ranks are idle (``seamarkd.lighthouse.hang``). Timeouts that the user sets hold for each rank alone.
+By default a job hangs when none of its ranks makes progress: takes steps or shows CPU, disk or memory activity. One
+rank without progress proves nothing, because it may wait for a rank on another node. So each agent reports its idle
+ranks, and the lighthouse acts once all ranks are idle (``seamarkd.lighthouse.hang``). Timeouts that the user sets apply
+to each rank individually.
 """
 
 from __future__ import annotations
@@ -18,27 +19,27 @@ from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.detectors import NO_RANK_WORKS
 
 HOLDS = 0.2
-"""An ``idle`` verdict holds for this part of the idle timeout. A rank that goes on hides no other one for long."""
+"""Fraction of the idle timeout for which an ``idle`` verdict is valid, so that it expires soon if the rank resumes."""
 SHORTEST = 1.25
-"""Seconds that it holds at least: agents look twice a second."""
+"""Minimum seconds for which an ``idle`` verdict is valid. Agents check twice per second."""
 
 STOPPED_TIMEOUT = 0.5
 """Seconds that a worker may be stopped by a signal (state T). A worker that a debugger holds is left alone."""
 UNEVEN = 0.02
-"""Seconds by which two looks may be too close together, because the first one was late."""
+"""Tolerance in seconds for polling jitter: if one check is late, the next follows sooner."""
 PAUSE = 1.0
-"""Seconds between two looks. After a longer pause the agent or the whole host stood still, not the worker."""
+"""Maximum normal gap between checks, in seconds. A longer gap means that the agent or host stalled, not the worker."""
 REPEAT_INTERVAL = 2.0
 """Seconds after which a verdict without effect is given again."""
 REPEATED = 0.4
-"""A verdict that holds for a time is given again after this part of it."""
+"""Fraction of a verdict's validity period after which the verdict is repeated."""
 
 WINDOW = 20
-"""How many observations give one value."""
+"""Number of observed durations per window when timeouts are calculated."""
 SMOOTHING = 0.5
 """The weight of the latest window. NVRx's launcher merges its calculated timeouts in the same way."""
 LEAST_CALCULATED = 5.0
-"""Seconds. Looks every half second don't measure finely, and a short pause is no hang."""
+"""Minimum calculated timeout in seconds. Polling every half second is coarse, and a short pause is not a hang."""
 
 
 class Verdict(NamedTuple):
@@ -56,15 +57,15 @@ class Clocks(NamedTuple):
     """For how many seconds a rank has made no progress."""
 
     idle: float
-    """Since its last step or visible work."""
+    """Seconds since the rank's last step or other activity."""
     stepless: float = 0.0
-    """Since its last step; 0.0 before the first step of an iteration."""
+    """Seconds since the rank's last step; 0.0 before the first step of an iteration."""
     given_up: float = 0.0
-    """Since the other ranks gave up its iteration, which it has not left; 0.0 otherwise."""
+    """Seconds since the other ranks aborted the iteration that this rank is still in; otherwise 0.0."""
 
 
 def judge(limits: Timeouts, clocks: Clocks, *, is_patient: bool = False) -> Verdict | None:
-    """The default rule, for one rank. None: it makes progress, or the rule is turned off."""
+    """Applies the default hang rule to one rank. Returns None if the rank makes progress or the rule is disabled."""
     if not limits.idle:
         return None
     if clocks.given_up:
@@ -75,13 +76,13 @@ def judge(limits: Timeouts, clocks: Clocks, *, is_patient: bool = False) -> Verd
         what = f"it took no step and did no visible work for {clocks.idle:.1f} s ({allowed:g} s are allowed)"
         return Verdict("idle", f"{NO_RANK_WORKS}: {what}", holds)
     if 0 < limits.stepless <= clocks.stepless:
-        what = f"it works, but took no step for {clocks.stepless:.1f} s ({limits.stepless:g} s are allowed)"
+        what = f"it is busy, but took no step for {clocks.stepless:.1f} s ({limits.stepless:g} s are allowed)"
         return Verdict("idle", f"{NO_RANK_WORKS}: {what}", holds)
     return None
 
 
 def _judge_late(limits: Timeouts, clocks: Clocks) -> Verdict | None:
-    """For a rank that is still in an iteration that all others have left."""
+    """Decides whether to terminate a rank that is still in an iteration that all other ranks have left."""
     if not 0 < limits.hard <= clocks.given_up:
         return None
     most = limits.idle + limits.hard
@@ -90,19 +91,22 @@ def _judge_late(limits: Timeouts, clocks: Clocks) -> Verdict | None:
         return Verdict("hard", f"it can't be interrupted, and {what}")
     if 0 < limits.stepless <= clocks.given_up:
         what = f"did not leave its iteration for {clocks.given_up:.1f} s ({limits.stepless:g} s are allowed)"
-        return Verdict("hard", f"it works, but {what}")
+        return Verdict("hard", f"it is busy, but {what}")
     return None
 
 
 def of_all_ranks(now: float, idle: Sequence[tuple[float, Verdict] | None]) -> Verdict | None:
-    """The verdict for a worker with these ranks below it, given each one's last ``idle`` verdict and its time."""
+    """Returns an ``idle`` verdict for a launcher worker if all its ranks have an unexpired one, otherwise None.
+
+    ``idle`` holds each rank's latest ``idle`` verdict and its time.
+    """
     known = [found for found in idle if found]
     holds = min((at + verdict.holds - now for at, verdict in known), default=0.0)
     return known[0][1]._replace(holds=holds) if len(known) == len(idle) and holds > 0 else None
 
 
 class Observed:
-    """How long something takes: the longest time of each window, merged with earlier windows."""
+    """Estimates a duration for calculated timeouts, as an exponential moving average of per-window maxima."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -127,7 +131,7 @@ class Observed:
 
 
 class Reading(NamedTuple):
-    """What a worker's progress page and the kernel say at one moment."""
+    """A sample of a worker's progress page and process state."""
 
     phase: Phase
     iteration: int
@@ -138,11 +142,11 @@ class Reading(NamedTuple):
     sections: tuple[OpenSection, ...]
     stopped: bool
     traced: bool = False
-    """A debugger holds it."""
+    """Whether a debugger has stopped the worker."""
     worked: bool = False
     """Whether the worker has shown activity since the last check."""
     given_up: int = -1
-    """The last iteration that the job has given up."""
+    """The last iteration that the job has aborted."""
     is_writing: bool = False
     """Whether the worker is writing a Seamark checkpoint."""
     is_patient: bool = False
@@ -150,7 +154,7 @@ class Reading(NamedTuple):
 
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:
-        """Reads the page. Timeouts first: a worker calls ``ping`` before it sets those that hold from then on."""
+        """Samples a progress page. Timeouts are read first, since a worker calls ``ping`` before it changes them."""
         timeouts, is_patient = page.timeouts, page.is_patient
         return cls(
             phase=page.phase,
@@ -170,7 +174,7 @@ class Reading(NamedTuple):
 
 
 class HangWatch:
-    """The clocks of one worker."""
+    """Tracks one worker's timers and decides whether it hangs."""
 
     def __init__(self) -> None:
         self._looked = -1.0
@@ -192,7 +196,7 @@ class HangWatch:
         """The last verdict, for which iteration, and when."""
 
     def look(self, now: float, reading: Reading) -> Verdict | None:
-        """The verdict at this moment. The same verdict is repeated only after a while.
+        """Updates the timers and returns a hang verdict, or None. Repeated verdicts are rate-limited.
 
         Args:
             now: seconds of the agent's monotonic clock.
@@ -257,7 +261,7 @@ class HangWatch:
         self._stopped = (now if self._stopped is None else self._stopped) if reading.stopped else None
 
     def _leave_out(self, seconds: float) -> None:
-        """Takes this time out of all clocks but those of the sections."""
+        """Excludes ``seconds`` from all timers except the section timers."""
         self._sign += seconds
         self._ping += seconds
         self._work += seconds
@@ -311,8 +315,8 @@ class HangWatch:
 def attempt_timeout(spec: JobSpec) -> float:
     """For how many seconds a worker of this job may work on one shard; 0.0 is no timeout.
 
-    Only ranks that work alone have this timeout. In a training the other ranks wait for a rank that hangs, and the
-    rules above find it.
+    Only independent ranks have this timeout. In synchronous training, the other ranks wait for a rank that hangs, and
+    the rules above find it.
     """
     if not spec.independent:
         return 0.0
@@ -332,7 +336,7 @@ class AttemptWatch:
         self._since = 0.0
 
     def look(self, now: float, in_hand: InHand | None) -> Verdict | None:
-        """The verdict at this moment; ``in_hand`` is the batch that the worker has."""
+        """Returns a ``hard`` verdict if the worker's current shard (``in_hand``) has timed out, otherwise None."""
         lease = in_hand.lease_id if in_hand is not None else 0
         if lease != self._lease:
             self._lease, self._since = lease, now

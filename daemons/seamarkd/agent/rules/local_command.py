@@ -22,5 +22,8 @@ def with_local_command(own: JobSpec, order: Message) -> Message:
 
 
 def _must_agree(name: str) -> bool:
-    """Seamark's settings come from the master, because the ranks take snapshots and save together."""
+    """Whether an environment variable must come from the master node.
+
+    This applies to Seamark's settings, because the ranks take snapshots and save collectively.
+    """
     return name.startswith("SEAMARK_") and name not in (MIRROR_INTERFACE, SEPARATE_STDERR)

@@ -32,7 +32,7 @@ START_TIMEOUT = 300.0
 """Seconds from the first rank's start to the last one's. Launchers of many hosts take minutes."""
 STOP_GRACE = 5.0
 UNLIMITED = 1_000_000
-"""The monitor limits the restarts, not the roster."""
+"""Restart allowance in the roster. It is effectively unlimited, because the monitor enforces the real limit."""
 
 
 class Launch(Struct, frozen=True):
@@ -135,7 +135,7 @@ class LoneAgent(Agent):
         return job is not None and job.quorum is not None and job.quorum.completed
 
     def begin(self, now: float, remembered: Job | None = None) -> list[Effect]:
-        """Begins to look after the process. ``remembered``: the record of an earlier agent of this process."""
+        """Starts supervising the process. ``remembered`` is the job record of a previous local agent, if any."""
         if remembered is not None:
             self.node.jobs[remembered.name] = remembered
             self.restarted(now, self._launch.incarnation)
@@ -147,7 +147,7 @@ class LoneAgent(Agent):
         return [effect for effect in effects if not isinstance(effect, StartWorker | ToLighthouse)]
 
     def restarted(self, now: float, incarnation: str) -> list[Effect]:
-        """The monitor has started the process under this incarnation. Does nothing if the incarnation is known."""
+        """Registers the process that the monitor has restarted. Does nothing if ``incarnation`` is already known."""
         job = self.node.jobs[self._launch.job]
         if incarnation in job.workers:
             return []
@@ -161,18 +161,18 @@ class LoneAgent(Agent):
         return job is None or job.stopping is not None
 
     def no_restart(self) -> None:
-        """The monitor will not restart the process."""
+        """Records that the monitor will not restart the process."""
         if self._launch.job in self.node.jobs:
             self.node.jobs[self._launch.job].allowance = 0
 
     def ended(self, now: float, incarnation: str, status: int, at: float, *, discarded: bool) -> list[Effect]:
-        """The process has ended; ``status`` as in ``Workers.exited``."""
+        """Handles the exit of the monitored process. ``status`` is as in ``Workers.exited``."""
         effects = self.workers.exited(now, self._launch.job, incarnation, status, at, "", [], discarded=discarded)
         self.node.jobs[self._launch.job].exited.clear()
         return effects
 
     def monitor_ended(self, now: float) -> list[Effect]:
-        """The monitor has ended: reports the replacement that the other ranks expect as lost."""
+        """Handles the monitor's exit by reporting any replacement that the other ranks expect as lost."""
         self.no_restart()
         job = self.node.jobs.get(self._launch.job)
         if job is None:
@@ -184,13 +184,13 @@ class LoneAgent(Agent):
         return effects
 
     def store_serves(self) -> list[Effect]:
-        """The job's TCPStore serves: sends the join that was held back."""
+        """Records that the job's TCPStore is ready, and sends the ``Join`` that was held back."""
         self._serves_store = True
         held, self._held_join = self._held_join, None
         return [ToLighthouse(held)] if held is not None else []
 
     def from_worker(self, now: float, incarnation: str, message: Message) -> list[Effect]:
-        """Handles a message of the worker. The lighthouse, not a coordinator, tells all ranks to abort."""
+        """Handles a message from the worker. The lighthouse, not a coordinator, tells all ranks to abort."""
         if isinstance(message, AbortJob):
             return [ToLighthouse(message)]
         if isinstance(message, Join) and not self._serves_store:
@@ -199,7 +199,7 @@ class LoneAgent(Agent):
         return super().from_worker(now, incarnation, message)
 
     def from_lighthouse(self, now: float, message: Message) -> list[Effect]:
-        """Handles a message of the lighthouse, which also says when the job was aborted."""
+        """Handles a message from the lighthouse, which also says when the job was aborted."""
         if isinstance(message, Refused) and message.code == "NAME_TAKEN":
             self.refused = message.reason
             return []
@@ -213,7 +213,7 @@ class LoneAgent(Agent):
         return super().from_lighthouse(now, message)
 
     def registered(self, now: float) -> list[Effect]:
-        """Sends the roster before all else. The first agent to do so creates the job at the lighthouse."""
+        """Sends the roster to the lighthouse before other reports. The first agent to do so creates the job there."""
         again, self._introduced = self._introduced, True
         known = super().registered(now)
         roster = replace(self._launch.roster(), request=self.reports.next_request(), running=again)

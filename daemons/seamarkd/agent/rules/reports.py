@@ -27,7 +27,7 @@ class Report(Struct):
 
 
 class Reports:
-    """The reports of one agent.
+    """Tracks an agent's unacknowledged reports and decides when to resend them.
 
     Args:
         has_coordinator: False where reports to a coordinator need not be repeated.
@@ -52,7 +52,7 @@ class Reports:
         """Repeats the report from now on, and returns the effect that sends it for the first time.
 
         Args:
-            now: seconds.
+            now: the monotonic time in seconds.
             effect: the report.
             first: repeat it before all others.
             then: effects that wait for the acknowledgement, or for the first repetition.
@@ -67,7 +67,7 @@ class Reports:
         return effect
 
     def acknowledged(self, request: int) -> Report | None:
-        """The report with this number; None if it was acknowledged before."""
+        """Removes and returns an acknowledged report, or returns None if it is no longer pending."""
         return self._waiting.pop(request, None)
 
     def withdraw_announcement(self, incarnation: str) -> None:
@@ -86,12 +86,12 @@ class Reports:
         return [effect for report in dropped.values() for effect in report.then]
 
     def exits(self) -> dict[str, WorkerExited]:
-        """By incarnation: the exits that are being reported."""
+        """Returns the unacknowledged exit reports, by incarnation."""
         messages = [report.effect.message for report in self._waiting.values()]
         return {message.incarnation: message for message in messages if isinstance(message, WorkerExited)}
 
     def due(self, now: float) -> list[Effect]:
-        """The reports to send again. One that can't be encoded is dropped, and the effects behind it follow."""
+        """Returns the reports due for resending. An unencodable report is dropped, but its ``then`` effects run."""
         effects: list[Effect] = []
         for request, report in list(self._waiting.items()):
             if now < report.due:

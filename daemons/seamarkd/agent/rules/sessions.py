@@ -31,18 +31,18 @@ class Sessions:
         """By incarnation: the last iteration for which the worker's log says where it hung."""
 
     def unexplained(self, job: str, incarnation: str, iteration: int) -> bool:
-        """Whether a hang has ended this iteration, and the worker has not said where it is."""
+        """Whether a hang has aborted this iteration and the worker has not yet reported its stack."""
         known = self._node.jobs.get(job)
         hung = known.hung_iteration if known else -1
         return 0 <= iteration <= hung and not self.is_explained(incarnation, iteration)
 
     def is_explained(self, incarnation: str, iteration: int) -> bool:
-        """Whether the worker's log says where it hung in this iteration, or with -1 in its plain loop."""
+        """Whether the worker's log has its stack for a hang in this iteration (-1 for a loop without the wrapper)."""
         known = self._explained.get(incarnation)
         return known is not None and (known == iteration or known > iteration >= 0)
 
     def explain(self, incarnation: str, iteration: int) -> None:
-        """The worker's log says where it hung in this iteration."""
+        """Records that the worker's log has its stack for a hang in this iteration."""
         living = {worker for job in self._node.jobs.values() for worker in job.workers}
         self._explained = {worker: known for worker, known in self._explained.items() if worker in living}
         if not self.is_explained(incarnation, iteration):
@@ -54,7 +54,7 @@ class Sessions:
         return known.failed_iteration if known else -1
 
     def quorum(self, answer: QuorumAnswer) -> list[Effect]:
-        """The ranks have begun an iteration together. A lighthouse that restarts learns this from the agents."""
+        """Records the quorum that began an iteration, so that it can be reported to a restarted lighthouse."""
         job = self._node.jobs.get(answer.job)
         if job is None:
             return []
@@ -82,7 +82,7 @@ class Sessions:
         return [Remember(job.name)]
 
     def completed(self, message: Completed) -> list[Effect]:
-        """All ranks have completed the wrapped call."""
+        """Records that all ranks have completed the wrapped call, and notifies the local workers."""
         job = self._node.jobs.get(message.job)
         effects: list[Effect] = []
         if job is not None:
@@ -97,7 +97,7 @@ class Sessions:
         return [*effects, *(ToWorker(recipient.incarnation, message) for recipient in message.recipients)]
 
     def refused(self, message: Refused) -> list[Effect]:
-        """The lighthouse refuses a member's request: tells the worker that has sent it."""
+        """Forwards the lighthouse's refusal to the worker that sent the request."""
         job = self._node.jobs.get(message.job)
         workers = job.workers.values() if job else ()
         # If the message names an incarnation that has ended, it is not for its replacement.
@@ -107,7 +107,7 @@ class Sessions:
         ]
 
     def heard(self, message: Event | EventBeat | Snapshot) -> list[Effect]:
-        """The lighthouse has published an event: passes failures on to the workers, and asks for missed events."""
+        """Handles a lighthouse event: forwards failures to the workers, and requests any missed events."""
         if self._cursor.turn(message.epoch) == "old":
             return []
         if isinstance(message, EventBeat):

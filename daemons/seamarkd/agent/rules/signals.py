@@ -1,4 +1,4 @@
-"""SIGUSR1 and SIGUSR2 of a job's launcher, for the ranks on this node whose scripts handle them."""
+"""Forwards SIGUSR1 and SIGUSR2 from a job's launcher to the local ranks that have a handler for them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def handles(pid: int, signum: int) -> bool:
 
 
 class Signals:
-    """The signals for one node's workers.
+    """Forwards user signals to one node's workers.
 
     Args:
         node: whose workers get them.

@@ -1,7 +1,8 @@
-"""This node as a warm spare of jobs that run elsewhere, and its ranks while they wait for a warm spare to move to.
+"""Rules for acting as a warm spare, and for keeping a draining node's ranks running until a spare is ready.
 
-A warm job has a keeper here and nothing else. Whatever happens to it is reported only by ``WarmReport``, so that it
-can't disturb the job. It becomes an ordinary job with the coordinator's first order for its ranks.
+A warm job runs elsewhere and has a fork server but no workers on this node. Its state is reported only through
+``WarmReport``, so that problems here can't disturb the job. It becomes an ordinary job when the coordinator first
+places ranks here.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ from seamarkd.agent.rules.stops import Stops
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 LONGEST_STAY = 120.0
-"""Seconds that ranks go on after the order to drain, while their next node is prepared."""
+"""Maximum seconds that ranks keep training after a drain order while their next node is prepared."""
 ANSWER_TIMEOUT = 5.0
-"""Seconds that they go on if no coordinator answers."""
+"""Seconds that the ranks of a draining node keep training if no coordinator responds."""
 
 
 def time_to_stay(grace: float, time_to_save: float = PREEMPTION_GRACE) -> float:
-    """How much of a notice's time may go to preparing another node.
+    """Returns the seconds of a preemption grace period that may be spent preparing another node.
 
-    Workers keep two thirds of it to save, and never less than they get after SIGTERM.
+    Workers keep at least two thirds of the grace period to save, and never less than they get after SIGTERM.
     """
     return max(0.0, min(grace / 3, grace - time_to_save))
 
 
 class Spares:
-    """The warm jobs of one node, and the jobs that stay while it drains."""
+    """Tracks the jobs for which this node is a warm spare, and the jobs that keep running while it drains."""
 
     def __init__(self, node: Node, stops: Stops) -> None:
         self._node = node
@@ -39,7 +40,7 @@ class Spares:
         self._stay_until = self._answer_by = self._gone_at = math.inf
 
     def welcomed(self, *, listens: bool) -> list[Effect]:
-        """A coordinator has answered an introduction. One of an earlier release knows nothing of warm spares."""
+        """Handles the coordinator's ``Welcome``. ``listens`` is False for releases without warm spare support."""
         self._coordinator_listens, self._answer_by = listens, math.inf
         return self._report() if listens else [*self._give_up_all(), *self._move_all()]
 
@@ -56,7 +57,7 @@ class Spares:
     # --- warm jobs -----------------------------------------------------------------------------------------
 
     def keep_warm(self, order: KeepWarm) -> list[Effect]:
-        """Starts a job's keeper, and its standby processes once the order has their imports."""
+        """Starts a job's fork server, and its standby processes once the order has their imports."""
         effects = self._make_way(order.spec)
         job = self._node.jobs.get(order.job)
         if self._node.draining or (job is not None and not job.warm and not job.ended):
@@ -70,23 +71,23 @@ class Spares:
         return [WarmUp(order), *self._report()]
 
     def is_warm(self, name: str) -> bool:
-        """Whether this node has only a warm keeper of the job, or is ending one."""
+        """Whether this node has only a warm fork server of the job, or is ending one."""
         return name in self._node.jobs and bool(self._node.jobs[name].warm)
 
     def ready(self, name: str) -> list[Effect]:
-        """The keeper and its standby processes have made their imports."""
+        """Reports a warm job as ready once its fork server and standby processes have finished importing."""
         if not self.is_warm(name):
             return []
         self._node.jobs[name].warm = "ready"
         return self._report()
 
     def failed(self, name: str) -> list[Effect]:
-        """A warm keeper could not start, or has ended. It is not started again before the coordinator asks."""
+        """Reports that a warm fork server failed to start or exited. Only the coordinator can have it restarted."""
         effects = self.give_up(name)
         return [*effects, *self._report(failed=name)] if effects else []
 
     def take(self, spec: JobSpec) -> list[Effect]:
-        """The job gets ranks or its store here. It takes over its warm keeper, if there is one."""
+        """Turns a warm job into an ordinary one, reusing its fork server, when its ranks or store are placed here."""
         effects = self._make_way(spec)
         job = self._node.jobs.get(spec.name)
         if job is None or not job.warm or job.ended:
@@ -95,17 +96,17 @@ class Spares:
         return [Remember(job.name), *self._report()]
 
     def give_up(self, name: str) -> list[Effect]:
-        """Ends a warm keeper. Does nothing to a job that has ranks here."""
+        """Ends a warm fork server. Does nothing to a job that has ranks here."""
         if not self.is_warm(name) or self._node.jobs[name].ended:
             return []
         return self._stops.stop(StopWorkers(0, name, 0, 0.0, final=True))
 
     def recovered(self, name: str) -> list[Effect]:
-        """An earlier agent has left a warm keeper, of which it is not known how far it got."""
+        """Stops a warm fork server left by a previous agent, because its state is unknown."""
         return [*self.give_up(name), *self._report()]
 
     def _make_way(self, spec: JobSpec) -> list[Effect]:
-        """A keeper of an earlier job of this name may have another interpreter or environment."""
+        """Stops a warm fork server of an earlier job of the same name, whose interpreter or environment may differ."""
         return self.give_up(spec.name) if self.is_warm(spec.name) and self._node.spec(spec.name) != spec else []
 
     def _give_up_all(self) -> list[Effect]:
@@ -114,13 +115,16 @@ class Spares:
     # --- a drain -------------------------------------------------------------------------------------------
 
     def drain(self, now: float, reason: str) -> list[Effect]:
-        """The node is told to drain. No time is set for it, so its workers have their whole grace after the wait."""
+        """Drains the node on request. With no deadline, workers get their full grace period after awaiting a spare."""
         if self._node.draining:
             return self._node.drain(reason, staying=self._node.staying)
         return self._drain(now, reason, PREEMPTION_GRACE, LONGEST_STAY)
 
     def notice(self, now: float, reason: str, grace: float, *, at_once: bool = False) -> list[Effect]:
-        """The host goes away, and its workers must have ended in ``grace`` seconds. With ``at_once`` none stays."""
+        """Drains the node for a preemption, giving workers ``grace`` seconds to exit.
+
+        With ``at_once``, no job keeps training while a spare is prepared.
+        """
         self._gone_at = now + grace
         if self._node.staying:
             self._node.grace = grace
@@ -129,19 +133,19 @@ class Spares:
         return self._drain(now, reason, grace, stay)
 
     def undrain(self) -> list[Effect]:
-        """The node takes workers again. Ranks that have stayed go on, unless the host goes away all the same."""
+        """Accepts workers again. Ranks waiting for a spare keep running, unless the host is being preempted."""
         moves = self._move_all() if self._gone_at < math.inf else []
         return [*moves, *self._node.undrain()]
 
     def tick(self, now: float) -> list[Effect]:
-        """Ends the wait when its time is over."""
+        """Asks the workers of a draining node to save and exit once the wait for a warm spare has timed out."""
         if not self._node.staying:
             return []
         self._shorten_grace(now)
         return [*self._move_all(), *self._report()] if now >= min(self._stay_until, self._answer_by) else []
 
     def move(self, name: str) -> list[Effect]:
-        """Asks the staying workers of a job to save and end."""
+        """Asks the workers of a job that kept running during the drain to save and exit."""
         if name not in self._node.staying:
             return []
         return [*self._node.end_workers(name), *self._stops.leave(self._node.jobs[name])]

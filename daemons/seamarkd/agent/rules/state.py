@@ -15,15 +15,15 @@ from seamarkd.common.worker_exits import PREEMPTION_GRACE, preemption_grace
 
 MOST_PROBLEMS = 4
 LONGEST_PROBLEM = 400
-"""Characters. The problems of all nodes have to fit into one status."""
+"""Maximum characters in a problem description. The problems of all nodes must fit into one status message."""
 
 
 class ProcessId(NamedTuple):
-    """Identifies a process for ever: the kernel reuses the number alone. ``ProcessId()`` is no process."""
+    """A PID and start time, which identify a process despite PID reuse. ``ProcessId()`` means no process."""
 
     pid: int = 0
     start_time: int = 0
-    """In clock ticks since boot: field 22 of proc_pid_stat(5)."""
+    """The process's start time in clock ticks since boot: field 22 of proc_pid_stat(5)."""
 
 
 # Agents of release 0.1.0 fixed the names of the fields in the records of jobs.
@@ -41,21 +41,21 @@ class Worker(Struct):
     """The worker has entered ``seamark.Wrapper``."""
     completed: bool = False
     lost: bool = False
-    """The lighthouse was told of its loss."""
+    """Whether the worker's loss was reported to the lighthouse."""
     replaces: str = ""
     replacement: str = ""
     end_ordered: bool = field(default=False, name="ordered")
     hang: str = ""
-    """Why the agent ends this worker: it hangs."""
+    """Description of the hang for which the agent is terminating this worker; empty otherwise."""
     orphan: bool = False
     """Whether the worker's fork server was killed, so that the agent monitors the worker directly."""
     status: int | None = None
     failed_starts: int = field(default=0, name="in_vain")
-    """How many processes in a row failed in this place before they made progress."""
+    """Number of consecutive earlier processes of this member that failed before making progress."""
 
 
 class Job(Struct):
-    """A job's part on this node. The next start of this agent reads all of it from the job's record."""
+    """A job's state on this node. All fields are persisted in the job's record for a restarted agent."""
 
     name: str
     spec: JobSpec
@@ -85,7 +85,7 @@ class Job(Struct):
     code: str = ""
     """The digest of the Seamark with which the job's workers may start here; empty before the first one."""
     warm: Literal["", "starting", "ready"] = ""
-    """Not empty if the job runs elsewhere, and has only a keeper with standby processes here (``spares.py``)."""
+    """Not empty if the job runs elsewhere, and has only a fork server with standby processes here (``spares.py``)."""
 
     @property
     def has_store(self) -> bool:
@@ -117,7 +117,7 @@ class Node:
         self._problems: dict[str, str] = {}
 
     def set_problem(self, topic: str, sentence: str) -> None:
-        """Says what is wrong with ``topic`` now; an empty sentence ends the problem. Any thread may call this.
+        """Sets the node's current problem for ``topic``, or clears it if ``sentence`` is empty. Thread-safe.
 
         ``seamark status`` shows the sentence after the node's name, and exits with 1. The node still gets jobs.
         """
@@ -128,7 +128,7 @@ class Node:
 
     @property
     def problems(self) -> list[str]:
-        """The sentences of ``set_problem``, the oldest first."""
+        """The current problem descriptions from ``set_problem``, oldest first."""
         return list(self._problems.values())[:MOST_PROBLEMS]
 
     def find(self, job_name: str, incarnation: str) -> tuple[Job, Worker] | None:
@@ -158,7 +158,7 @@ class Node:
 
     @property
     def busy(self) -> bool:
-        """Whether a worker lives here."""
+        """Whether this node has any workers."""
         return any(job.workers for job in self.jobs.values())
 
     @property
@@ -182,7 +182,7 @@ class Node:
     def drain(self, reason: str, grace: float = PREEMPTION_GRACE, staying: Collection[str] = ()) -> list[Effect]:
         """Asks all workers but those of the ``staying`` jobs to end within ``grace`` seconds.
 
-        Their places go to other nodes.
+        Their ranks move to other nodes.
         """
         drained_before, self.draining = bool(self.draining), reason or "no reason was given"
         if not drained_before:
@@ -192,7 +192,7 @@ class Node:
         return [Introduce(), *(effect for name in leaving for effect in self.end_workers(name))]
 
     def end_workers(self, job_name: str) -> list[Effect]:
-        """Asks the workers of a staying job to end."""
+        """Asks a job's workers to exit, if the job is still in ``staying``."""
         if job_name not in self.staying:
             return []
         self.staying.remove(job_name)
@@ -205,18 +205,18 @@ class Node:
         return [EndWorker(job_name, worker.incarnation, self.grace_of(job_name)) for worker in workers]
 
     def undrain(self) -> list[Effect]:
-        """Takes workers again; a node with health checks does once they have passed."""
+        """Makes the node accept workers again. If it has health checks, they must pass first."""
         self.draining, self.staying = "", set()
         if self._has_checks:
             self.unhealthy = UNCHECKED
         return [Introduce()]
 
     def begin_checks(self) -> None:
-        """This node has health checks, and none has ended yet."""
+        """Marks the node as unchecked until its first health checks finish."""
         self._has_checks, self.unhealthy = True, UNCHECKED
 
     def checked(self, problem: str) -> list[Effect]:
-        """The health checks have ended; ``problem`` is empty if all passed. Running workers are left alone."""
+        """Records the health check result. ``problem`` is empty if all passed. Running workers are not affected."""
         if problem == self.unhealthy:
             return []
         self.unhealthy = problem

@@ -1,4 +1,4 @@
-"""Stopping a job on this node, and what the coordinator asked for in the meantime."""
+"""Rules for stopping a job on this node, and for deferring orders that arrive during the stop."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from seamarkd.agent.rules.state import Job, Node
 ABORT_PATIENCE = 3.0
 """Seconds that workers of an aborted job have to end by themselves, with the exit code that says why."""
 LAST_GRACE = 5.0
-"""Seconds for the destructors of the last worker of a node that drains, whose exit is reported before they run."""
+"""Seconds for the last worker of a draining node to run its destructors, which run after its exit is reported."""
 
 
 class Stops:
@@ -32,12 +32,12 @@ class Stops:
             del self._deferred[job_name]
 
     def wants_save(self, job_name: str) -> bool:
-        """Whether the end of a job here writes its newest snapshot to the disk."""
+        """Whether an emergency checkpoint should be saved when the job ends on this node."""
         order = self._order(job_name)
         return order is None or not (order.succeeded or order.no_save)
 
     def skips_save(self, job_name: str) -> bool:
-        """Whether only the user's wish prevents that."""
+        """Whether the emergency checkpoint is skipped only because the user requested it."""
         order = self._order(job_name)
         return order is not None and order.no_save and not order.succeeded
 
@@ -45,7 +45,7 @@ class Stops:
         return self._node.jobs[job_name].stopping if job_name in self._node.jobs else None
 
     def ordered(self, order: StopWorkers) -> list[Effect]:
-        """The coordinator's order to stop. It is about workers, so a warm keeper stays."""
+        """Handles a stop order from the coordinator. It applies to workers, so a warm fork server keeps running."""
         job = self._node.jobs.get(order.job)
         if order.final:
             # This order cancels earlier ones.
@@ -80,13 +80,13 @@ class Stops:
         return [Remember(job.name), StopJobHere(job.name, order.generation, grace, order.final, hangs=order.hangs)]
 
     def leave(self, job: Job) -> list[Effect]:
-        """On a node that drains, stops the job's keeper and store once its last worker has ended."""
+        """On a node that drains, stops the job's fork server and store once its last worker has ended."""
         if not self._node.is_leaving(job.name) or job.workers or job.ended or job.roster is None:
             return []
         return self.stop(StopWorkers(0, job.name, job.roster.generation, LAST_GRACE, final=True))
 
     def stopped(self, job_name: str, *, final: bool) -> tuple[list[Effect], Message | None]:
-        """The job has stopped here. Also returns the order that has waited for this."""
+        """Records that the job has stopped on this node. Returns the effects and any order deferred until now."""
         job = self._node.jobs.get(job_name)
         if job is None or job.stopping is None or (job.stopping.final and not final):
             # In the last case an order to stop for good came in between, and is being carried out.

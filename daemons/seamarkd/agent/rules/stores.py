@@ -18,7 +18,7 @@ class Stores:
         self._stops = stops
 
     def prepare(self, order: PrepareJob) -> list[Effect]:
-        """Starts the job's keeper, and its store if that belongs here, before the workers.
+        """Starts the job's fork server, and its store if that belongs here, before the workers.
 
         A coordinator that was restarted repeats the order with another request number.
         """
@@ -42,16 +42,16 @@ class Stores:
         return [Remember(job.name), StartStore(job.name, job.store_incarnation, order.spec.master_port)]
 
     def started(self, job_name: str, address: StoreAddress, master_port: int) -> list[Effect]:
-        """The store listens for the first time."""
+        """Records the address of a newly started TCPStore server and reports it to the coordinator."""
         job = self._node.jobs[job_name]
         job.store = address
         job.master_port = master_port
         return [Remember(job_name), ToCoordinator(self._ready(job))]
 
     def failed(self, job_name: str, reason: str, *, killed: bool = False) -> list[Effect]:
-        """The keeper or the store could not be started. The coordinator may repeat the order.
+        """Reports that the fork server or TCPStore server failed to start. The coordinator may repeat the order.
 
-        ``killed``: the keeper was killed while it started, so another try may succeed.
+        ``killed``: the fork server was killed while it started, so another try may succeed.
         """
         job = self._node.jobs.get(job_name)
         if job is None:
@@ -63,7 +63,7 @@ class Stores:
         ]
 
     def interrupted(self, job_name: str, reason: str) -> list[Effect]:
-        """The agent or a keeper has had an unexpected exception; ``job_name`` is empty if it names no job."""
+        """Reports an unexpected exception in the agent or a fork server. ``job_name`` is empty if no job is known."""
         jobs = self._node.jobs
         first_starts = [name for name, job in jobs.items() if job.roster is None or job.roster.generation == 0]
         reason = f"node {self._node.name}: {reason}"
@@ -77,7 +77,7 @@ class Stores:
         return effects
 
     def exited(self, job_name: str) -> list[Effect]:
-        """The store died: starts another one on the same port."""
+        """Restarts a TCPStore server that has died, on the same port."""
         job = self._node.jobs[job_name]
         if job.ended or job.roster is None or not job.has_store:
             return []
@@ -85,7 +85,7 @@ class Stores:
         return [Remember(job_name), StartStore(job.name, job.store_incarnation, job.master_port)]
 
     def restarted(self, now: float, job_name: str, detected_at: float) -> list[Effect]:
-        """The new store listens. It is empty, so the lighthouse has all ranks make their process groups again."""
+        """Reports a restarted TCPStore. It is empty, so the lighthouse has all ranks recreate their process groups."""
         job = self._node.jobs[job_name]
         if job.roster is None:
             return []
@@ -104,7 +104,7 @@ class Stores:
             job.store, job.store_incarnation, job.master_port = roster.store, "", 0
 
     def moved(self, job: Job, roster: Roster) -> list[Effect]:
-        """The store's host was lost, and the coordinator had another store started, perhaps on this node."""
+        """Adopts the TCPStore that replaces one whose host was lost. The new store may run on this node."""
         job.roster = roster
         if job.store.incarnation != roster.store.incarnation:
             job.store = roster.store

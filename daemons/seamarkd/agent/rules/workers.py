@@ -50,7 +50,7 @@ from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, discar
 
 
 def successor(incarnation: str) -> str:
-    """The incarnation that replaces this one. The same input always gives the same result."""
+    """Derives the incarnation of a worker's replacement deterministically from the worker's own."""
     return hashlib.blake2b(incarnation.encode(), digest_size=8).hexdigest()
 
 
@@ -66,7 +66,7 @@ class Workers:
     # --- the roster: which workers belong here -------------------------------------------------------------
 
     def roster(self, now: float, roster: Roster) -> list[Effect]:
-        """The coordinator says which member runs on which node: starts and ends workers to match."""
+        """Starts and stops workers to match the coordinator's roster, which assigns members to nodes."""
         job = self._node.jobs.setdefault(roster.job, Job(roster.job, roster.spec))
         effects: list[Effect] = [ToCoordinator(Acknowledged(roster.request))]
         if job.ended:
@@ -117,7 +117,7 @@ class Workers:
         )
 
     def _change_places(self, now: float, job: Job, known: Roster, roster: Roster) -> list[Effect]:
-        """Members moved between nodes within a generation: starts those that came, and ends those that left."""
+        """Applies a new placement within a generation: starts members that moved here and kills those that left."""
         # A coordinator of an older release names no GPUs, but a replacement needs those of the ranks beside it.
         job.roster = replace(roster, gpus=known.gpus | roster.gpus)
         placed = {slot.member: slot.placed for slot in known.slots if slot.node == self._node.name}
@@ -129,7 +129,7 @@ class Workers:
                 continue
             if worker.member in new and not worker.lost:
                 # The others went on without this member, so its old process fits in no iteration.
-                cause = Cause(kind="gone", text="its node had lost its place in the job, and has it again")
+                cause = Cause(kind="gone", text="its node was dropped from the job and has rejoined")
                 effects += self.lose(now, job, worker, cause, now, "placement")
                 new -= {worker.member} if worker.replacement else set()
             effects.append(_kill(job, worker))
@@ -153,7 +153,7 @@ class Workers:
     def started(
         self, now: float, job_name: str, incarnation: str, process: ProcessId, forked_at: float
     ) -> list[Effect]:
-        """The keeper has started a worker."""
+        """Records and reports that the fork server has started a worker."""
         found = self._node.find(job_name, incarnation)
         if found is None:
             return []
@@ -200,7 +200,7 @@ class Workers:
     # --- failures: which worker is lost, and what replaces it ----------------------------------------------
 
     def keeper_lost(self, job_name: str) -> list[Effect]:
-        """The job's keeper was killed. Its workers live on; a new keeper does not know them."""
+        """Marks a job's workers as orphans after its fork server was killed. A new fork server does not know them."""
         job = self._node.jobs.get(job_name)
         if job is None:
             return []
@@ -211,7 +211,7 @@ class Workers:
     def dying(
         self, now: float, job_name: str, incarnation: str, how: str, at: float, *, worked: bool = True
     ) -> list[Effect]:
-        """The kernel reports the death of a worker, before its exit status is known.
+        """Reports a worker as lost as soon as the kernel signals its death, before the exit status is known.
 
         ``worked``: the worker had made progress.
         """
@@ -225,10 +225,10 @@ class Workers:
     def hangs(
         self, now: float, job_name: str, incarnation: str, iteration: int, verdict: Verdict, grace: float
     ) -> list[Effect]:
-        """A worker hangs: the lighthouse interrupts all ranks, or this agent ends the worker.
+        """Handles a hung worker by reporting it to the lighthouse, which can interrupt all ranks, or terminating it.
 
         Args:
-            now: seconds.
+            now: the monotonic time in seconds.
             job_name, incarnation: which worker.
             iteration: the worker's iteration.
             verdict: what to do, and why.
@@ -246,12 +246,12 @@ class Workers:
         return [EndWorker(job_name, incarnation, 0.0 if verdict.kind == "stopped" else grace)]
 
     def stuck(self, now: float, incarnation: str, request: MemberStuck) -> list[Effect]:
-        """A worker asks to be replaced: it is blocked in a collective that nothing can interrupt."""
+        """Kills a worker that asks to be replaced because it is blocked in a collective that can't be aborted."""
         found = self._node.find(request.job, incarnation)
         if found is None or incarnation != request.incarnation:
             return []
         job, worker = found
-        cause = Cause(kind="stuck", text="blocked in a collective that could not be cut free; replaced")
+        cause = Cause(kind="stuck", text="blocked in a collective that could not be aborted; replaced")
         kill = SignalWorker(job.name, worker.member, incarnation, signal.SIGKILL)
         return [*self.lose(now, job, worker, cause, now, "wrapper"), kill]
 
@@ -270,10 +270,10 @@ class Workers:
         in_hand: InHand | None = None,
         worked: bool = True,
     ) -> list[Effect]:
-        """A worker has ended.
+        """Reports a worker's exit, and schedules a replacement if the worker failed and the policy allows it.
 
         Args:
-            now: seconds.
+            now: the monotonic time in seconds.
             job_name, incarnation: which worker.
             status: its exit code, or minus the signal.
             at: when it ended.
@@ -326,7 +326,7 @@ class Workers:
         return [*effects, Remember(job_name), self._reports.send(now, ToCoordinator(message)), *self._stops.leave(job)]
 
     def exit_acknowledged(self, report: Message) -> list[Effect]:
-        """The coordinator has acknowledged a report; if it was an exit, agent and keeper can forget it."""
+        """Makes the agent and fork server forget an exit once the coordinator has acknowledged its report."""
         if not isinstance(report, WorkerExited):
             return []
         job = self._node.jobs.get(report.job)
@@ -389,7 +389,10 @@ class Workers:
         return [self._reports.send(now, ToLighthouse(report), then=then), *leave]
 
     def _may_replace(self, job: Job, roster: Roster, cause: Cause) -> bool:
-        """A new process can join a session of ``seamark.Wrapper``, or a job whose ranks work alone; no other."""
+        """Whether the agent may replace a lost worker without asking the coordinator.
+
+        A new process can join only a ``seamark.Wrapper`` session or a job with independent ranks.
+        """
         ends_all = cause.kind == "exit" and cause.status in (ABORT_EXIT_CODE, RESTART_ALL_EXIT_CODE)
         leaves = ends_all or cause.kind == "discarded" or self._node.draining != ""
         joinable = job.wrapped or roster.spec.independent
@@ -398,7 +401,7 @@ class Workers:
 
 
 def hung_at_exit(job: str, member: str, incarnation: str, what: str, *, incomplete: bool) -> list[Effect]:
-    """Tells the user of a destructor that hung. With ``incomplete`` output the job can't succeed, nor would a retry."""
+    """Reports a destructor that hung. With ``incomplete`` output, aborts the job, since a retry would fail too."""
     if incomplete:
         return [ToCoordinator(AbortJob(job, member, incarnation, f"it {what}"))]
     notice = f"rank {member.rpartition('/')[2]} {what}"
@@ -418,7 +421,7 @@ def _ran_before(roster: Roster, node: str) -> bool:
 
 
 def _unfinished_batch(job: str, worker: Worker, batch: InHand) -> ReportFailure:
-    """Reports the batch of a worker that died without a word."""
+    """Builds the failure report for the batch of a worker that died without reporting it."""
     return ReportFailure(
         job,
         worker.member,

@@ -41,7 +41,7 @@ def test_the_newest_epoch_has_the_keeper(directory: Path) -> None:
         async with keeper(directory, epoch=5) as fifth:
             async with connection(directory, 6) as sixth:
                 async with asyncio.timeout(DEADLINE):
-                    assert "epoch 6 has taken over the keeper" in await fifth.closed.get()
+                    assert "epoch 6 has taken over the fork server" in await fifth.closed.get()
                 with pytest.raises(KeeperError) as refusal:
                     await fifth.client.list_processes()
                 assert refusal.value.code == "closed"
@@ -95,7 +95,7 @@ def test_a_keeper_that_is_killed_while_it_imports_says_so_in_a_sentence(
         with pytest.raises(KeeperError) as error:
             await spawning
         assert error.value.code == "killed"
-        said = f"the keeper was killed by {signum.name} while it started; {directory}/keeper.log is empty"
+        said = f"the fork server was killed by {signum.name} while it started; {directory}/keeper.log is empty"
         assert str(error.value) == said
 
     play(scenario())
@@ -118,7 +118,7 @@ def test_a_keeper_that_answers_no_hello_is_killed(directory: Path) -> None:
 def test_two_keepers_do_not_share_a_socket(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as session:
-            with pytest.raises(KeeperError, match="another keeper answers"):
+            with pytest.raises(KeeperError, match="another fork server answers"):
                 await Session(directory).spawn()
             assert await session.client.list_processes() == []
             assert (directory / "keeper").stat().st_mode & 0o777 == 0o600
@@ -143,7 +143,7 @@ def test_a_keeper_whose_socket_was_removed_listens_again_when_it_is_asked(direct
             ready = session.client.ready
             born = ProcessId(ready.pid, ready.start_time)
             later = Session(home)
-            with pytest.raises(KeeperError, match="no keeper answers") as refusal:
+            with pytest.raises(KeeperError, match="no fork server answers") as refusal:
                 await later.connect(2)
             assert refusal.value.code == "closed"
             with pytest.raises(KeeperError):
@@ -192,7 +192,7 @@ def test_a_keeper_leaves_the_socket_of_another_alone(directory: Path) -> None:
                 inode = (directory / "keeper").stat().st_ino
                 os.kill(session.client.ready.pid, signal.SIGHUP)
                 log = directory / "keeper.log"
-                await until(lambda: "another keeper answers" in log.read_text(), "a sentence of the keeper")
+                await until(lambda: "another fork server answers" in log.read_text(), "a sentence of the keeper")
                 assert (directory / "keeper").stat().st_ino == inode, "the other's socket was replaced"
             (directory / "keeper").unlink()
             ready = session.client.ready
@@ -209,7 +209,7 @@ def test_an_ended_keeper_is_not_waited_for(directory: Path) -> None:
         os.kill(ready.pid, signal.SIGKILL)
         (directory / "keeper").unlink()
         async with asyncio.timeout(DEADLINE):
-            with pytest.raises(KeeperError, match="no keeper answers"):
+            with pytest.raises(KeeperError, match="no fork server answers"):
                 await Session(directory).connect(2, process=ProcessId(ready.pid, ready.start_time), timeout=600.0)
         session.client.close()
 

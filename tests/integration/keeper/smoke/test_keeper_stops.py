@@ -160,7 +160,7 @@ def test_a_terminated_keeper_ends_its_workers_and_a_killed_one_does_not(director
             os.kill(session.client.ready.pid, signal.SIGTERM)
             assert (await session.next_exit()).status == -signal.SIGTERM
             async with asyncio.timeout(DEADLINE):
-                assert await session.closed.get() == "the keeper closed the connection"
+                assert await session.closed.get() == "the fork server closed the connection"
             assert not running(held.process.pid)
             await until(lambda: not running(session.client.ready.pid), "the keeper to end")
         killed = Session(directory)

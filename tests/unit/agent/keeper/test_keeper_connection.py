@@ -94,7 +94,7 @@ def test_a_socket_path_is_in_use_only_while_its_keeper_listens(directory: Path) 
     assert not leads_here(path)
     with listen(path):
         assert leads_here(path)
-        with pytest.raises(CannotListenError, match="another keeper answers on"):
+        with pytest.raises(CannotListenError, match="another fork server answers on"):
             listen(path)
         assert leads_here(path)
     assert not leads_here(path), "its keeper has ended"

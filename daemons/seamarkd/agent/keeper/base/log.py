@@ -1,4 +1,4 @@
-"""What the keeper writes to `keeper.log`."""
+"""Logging to the fork server's `keeper.log`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The job's memory on this node: a file in memory in which workers leave their state for the workers after them.
+"""The job's memory on this node: a memfd in which workers keep snapshots for their replacements.
 
-The keeper, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So a
-new keeper or agent finds it in /proc, by its name. Only workers write it (`seamark._worker.host_memory`).
+The fork server, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So
+a new fork server or agent finds it in /proc, by its name. Only workers write it (`seamark._worker.host_memory`).
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 SAVE_ORDER = b"/save order "
 NAMES_PAGE = 4096
-"""The file begins with the names of its areas. None of them crosses a page."""
+"""Page size of the table of area names at the start of the job's memory. No name crosses a page boundary."""
 
 AFTER_EXEC = 5
-"""The number of the descriptor in a worker that is started by exec."""
+"""File descriptor number of the job's memory in a worker that is started by exec."""
 
 
 def keepers_memory(socket_path: str) -> int | None:
-    """For a new keeper: the memory that its agent or a worker has, or else an empty one. None if the system refuses."""
+    """Open the job's memory held by the agent or a worker, or create it. Returns None on an OS error."""
     try:
         fd = find_memory(socket_path, [os.getppid(), *marks.marked()])
         if fd is None:
@@ -43,7 +43,7 @@ def keepers_memory(socket_path: str) -> int | None:
 
 
 def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
-    """A new descriptor of the memory of the job whose keepers listen there; None if none of these processes has it."""
+    """Open the memory of the job that uses `socket_path` through one of `pids`. Returns None if none holds it."""
     wanted = f"/memfd:{_name(socket_path)} (deleted)"
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -56,7 +56,7 @@ def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
 
 
 def has_save_order(memory: int | None) -> bool:
-    """Whether a worker has said in this memory where its snapshots belong on the disk."""
+    """Whether a worker has recorded in the job's memory where its snapshots should be saved."""
     at = 0
     while memory is not None and (names := os.pread(memory, NAMES_PAGE, at).rstrip(b"\0")):
         if SAVE_ORDER in names:

@@ -25,7 +25,7 @@ def stat_fields(pid: int, *, thread: int = 0) -> list[bytes]:
 
 
 def start_time(pid: int) -> int:
-    """In clock ticks since boot. Process id and start time together identify a process for ever."""
+    """Return a process's start time in clock ticks since boot. With the PID, it identifies the process uniquely."""
     return int(stat_fields(pid)[19])
 
 
@@ -42,7 +42,7 @@ def is_dying(pid: int) -> bool:
 
 
 def is_resource_tracker(pid: int) -> bool:
-    """Whether it is the helper of multiprocessing that empties /dev/shm when the processes which use it have ended."""
+    """Whether the process is multiprocessing's resource tracker, which cleans up /dev/shm after its users exit."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
         return b"from multiprocessing.resource_tracker import main" in file.read()
     return False

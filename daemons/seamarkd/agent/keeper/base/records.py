@@ -1,4 +1,4 @@
-"""What the keeper knows of each process that it started, and the process's progress page."""
+"""The fork server's records of the processes that it started, and access to their progress pages."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Record:
         return {name: value for name, value in vars(self).items() if name not in ("pidfd", "page", "gate")}
 
     def ended(self, status: int, at: float, *, core: bool = False) -> None:
-        """`status` is the exit code, or minus the signal."""
+        """Record the exit of the process. `status` is the exit code, or the negated signal number."""
         self.status, self.core = status, core
         self.at = at
         # Copied from the page, which a later agent doesn't get.
@@ -67,7 +67,7 @@ class Record:
         return [pid for pid in pids if self.mark and marks.mark_on(pid) == self.mark and lives(pid)]
 
     def open_gate(self) -> None:
-        """Let a worker run that waits at its gate."""
+        """Release a worker that is blocked on its gate pipe."""
         if self.gate is not None:
             with contextlib.suppress(BrokenPipeError):
                 os.write(self.gate, b"1")
@@ -87,7 +87,7 @@ class Records:
     def __init__(self) -> None:
         self._all: dict[tuple[str, str], Record] = {}
         self.living: dict[int, Record] = {}
-        """By process id."""
+        """The records of running processes, by PID."""
 
     def __iter__(self) -> Iterator[Record]:
         return iter(self._all.values())
@@ -145,7 +145,7 @@ def write_status(page: int, status: int) -> None:
 
 
 def read_status(page: int) -> int | None:
-    """None until the worker's script, its threads and its `atexit` functions have ended."""
+    """Read a worker's exit status from its page; None until its script, threads and `atexit` functions finish."""
     (word,) = struct.unpack("=Q", os.pread(page, 8, PROGRESS_STATUS))
     return word - STATUS_OFFSET if word else None
 

@@ -1,4 +1,4 @@
-"""Reading an agent's requests: a value is returned, or the request is refused with a sentence."""
+"""Parsing and validation of the agent's requests. An invalid value raises `Refused` with an explanation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_REQUEST_BYTES = 16 << 20
 
 
 def explained(error: OSError) -> str:
-    """The system's message; for E2BIG, also which limit it means."""
+    """Format an OSError for users. For E2BIG, explain which limit was exceeded."""
     if error.errno != errno.E2BIG:
         return str(error)
     return (
@@ -26,7 +26,7 @@ def explained(error: OSError) -> str:
 
 
 class Refused(Exception):
-    """A request is not carried out. The agent gets the code and the sentence."""
+    """Raised to reject a request. The agent receives the error code and the message."""
 
     def __init__(self, code: str, sentence: str) -> None:
         super().__init__(sentence)

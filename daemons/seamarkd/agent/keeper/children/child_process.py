@@ -1,6 +1,6 @@
 """Creating a child process, by fork or by exec, and the gate at which a worker waits.
 
-A worker's gate is a pipe. The worker runs nothing before the keeper writes to it.
+A worker's gate is a pipe. The worker runs nothing before the fork server writes to it.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class ChildSpec:
     page: int
     gate: int | None
     stdin: bool = False
-    """Whether it keeps the keeper's standard input."""
+    """Whether the child inherits the fork server's standard input."""
     memory: int | None = None
-    """The job's memory. It is the keeper's own descriptor, which a forked child has under the same number."""
+    """The job's memory. It is the fork server's own descriptor, which a forked child has under the same number."""
 
 
 def fork() -> int:
@@ -53,7 +53,7 @@ def fork() -> int:
 
 @dataclass
 class ForkedChild:
-    """The child process right after the fork: signals are blocked, and it still has the keeper's state.
+    """The child process right after the fork: signals are blocked, and it still has the fork server's state.
 
     ``wait_for_spec`` returns once it is known what the process has to run.
     """
@@ -61,9 +61,9 @@ class ForkedChild:
     wait_for_spec: Callable[[], ChildSpec]
 
     def become(self, close_keeper: Callable[[], None]) -> Task:
-        """Drop the keeper's state, and wait at the gate if there is one.
+        """Drop the fork server's state, and wait at the gate if there is one.
 
-        The process gets a session of its own, as under torchrun. Where the kernel divides processor time by session
+        The process gets a session of its own, as under torchrun. Where the kernel divides CPU time by session
         (sched_autogroup), ranks of a common session would get less of it, and share a core while another is idle.
         """
         os.setsid()
@@ -99,19 +99,19 @@ class ForkedChild:
 
 
 def wait_at_gate(gate: int) -> None:
-    """Wait until the agent has recorded this worker and the keeper lets it run.
+    """Wait until the agent has recorded this worker and the fork server lets it run.
 
-    If the keeper is killed before, the worker ends. So a worker started in its place is the only one there.
+    If the fork server is killed before, the worker ends. So a worker started in its place is the only one there.
     """
     released = os.read(gate, 1)
     os.close(gate)
     if not released:
-        print("seamark: the worker's keeper was killed before the worker could begin", file=sys.stderr, flush=True)
+        print("seamark: the worker's fork server was killed before the worker could begin", file=sys.stderr, flush=True)
         os._exit(os.EX_OSERR)
 
 
 def reseed() -> None:
-    """Seed the random generators that all forked workers would share; `random` reseeds itself."""
+    """Reseed the RNGs whose state all forked workers would otherwise share. `random` reseeds itself."""
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:
@@ -122,7 +122,9 @@ def reseed() -> None:
 
 
 def spawn(spec: ChildSpec, program: str) -> int:
-    """Start the process by exec of the keeper's program, which is safe while threads run. Its arguments name the task.
+    """Start the process by exec of the fork server's program, which is safe while threads run.
+
+    Its arguments name the task.
 
     The process makes its session itself: in conda-forge's Pythons, `posix_spawn` can't do that.
     """
@@ -154,7 +156,7 @@ def spawn(spec: ChildSpec, program: str) -> int:
 
 
 def arguments(task: Task, *, held: bool) -> list[str]:
-    """The arguments that make the keeper's program run this task. `spawn` puts the descriptors where they say."""
+    """The arguments that make the fork server's program run this task. `spawn` puts the descriptors where they say."""
     if isinstance(task, Store):
         return ["--serve-store", "4", "--host", task.host, "--port", str(task.port)]
     options = ["--run", str(task.num_threads), "--cwd", task.cwd, *(["--module"] if task.module else [])]
@@ -164,7 +166,7 @@ def arguments(task: Task, *, held: bool) -> list[str]:
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    own = parser.add_argument_group("used by the keeper itself, to start a process by exec")
+    own = parser.add_argument_group("used internally by the fork server to start a process by exec")
     own.add_argument("--run", type=int, metavar="NUM_THREADS")
     own.add_argument("--cwd")
     own.add_argument("--cpus", default="")
@@ -176,7 +178,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def task_of(options: argparse.Namespace, argv: list[str]) -> Task | None:
-    """The task that a command line names; None for the command line of a keeper."""
+    """The task that a command line names; None for the command line of a fork server."""
     if options.run is not None:
         cpus = [int(cpu) for cpu in options.cpus.split(",") if cpu]
         return Worker(argv, options.module, options.cwd, options.run, cpus)

@@ -20,7 +20,7 @@ STDERR = 2
 
 
 class StderrCopy:
-    """Writes to the log, and to the copy at `path`. A copy that can't be written does the script no harm."""
+    """Writes stderr output to the log and to the copy at `path`. Errors in writing the copy are ignored."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -61,7 +61,7 @@ class StderrCopy:
 
 
 def copy_stderr() -> None:
-    """Begin the copy if the agent has named a file for it."""
+    """Start copying `sys.stderr` if the agent has set `SEAMARK_STDERR_COPY`."""
     path = os.environ.pop(STDERR_COPY, "")
     if not path:
         return

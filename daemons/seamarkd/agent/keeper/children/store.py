@@ -20,7 +20,7 @@ from ..base.requests import Refused
 
 @dataclass
 class Store:
-    """The server of a job's TCPStore. The keeper has the listening socket as well."""
+    """The server of a job's TCPStore. The fork server has the listening socket as well."""
 
     host: str
     port: int

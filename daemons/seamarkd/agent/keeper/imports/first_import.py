@@ -1,7 +1,7 @@
-"""A worker's first ``import torch``: thread counts and variables that the script has set before take effect then.
+"""Applies the thread counts and environment variables that a script sets before its first ``import torch``.
 
-In a forked worker, torch was loaded by the keeper and has read its variables already. Variables that torch reads when
-it is first used need nothing. Many others can be applied again. The rank's log names the rest.
+In a forked worker, the fork server has already loaded torch, which has read its environment variables. Variables that
+torch reads lazily need no handling, and many others can be reapplied. The rest cause a warning in the rank's log.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ..shared import init_again
 from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
-"""torch takes its number of threads from the first of these that is set."""
+"""Environment variables that set torch's thread count, in order of precedence."""
 SETTINGS_CLASS = "ConfigModule"
-"""The base class of torch's modules that hold nothing but settings."""
+"""Name of the base class of torch's config modules."""
 
 # These tables were made by recording each getenv(3) and each access to ``os.environ`` while torch 2.14 was imported and
 # used. Variables that are in none of them were not read by then.
 Part = Literal["threads", "logs", "debug level", "jit", "allocator"]
-"""A part of torch that can apply its variables again."""
+"""A torch subsystem whose environment variables can be reapplied after import."""
 APPLIED_AGAIN: dict[str, Part] = {
     **dict.fromkeys(THREAD_VARIABLES, "threads"),
     **dict.fromkeys(("TORCH_LOGS", "TORCH_LOGS_FORMAT", "TORCH_LOGS_OUT", "TORCH_LOGS_TRACE_ID_FILTER"), "logs"),
@@ -50,23 +50,23 @@ READ_BY_LIBRARIES = (
 
 
 class Changes(NamedTuple):
-    """What to do about the variables that a script has changed. Each list holds names of variables."""
+    """The names of the environment variables that a script has changed, grouped by how they can be applied."""
 
     parts: dict[Part, list[str]]
     settings: dict[str, list[str]]
-    """By the module of settings that has to be evaluated again."""
+    """Maps each config module that must be re-evaluated to the changed variables that it reads."""
     no_effect: list[str]
 
 
 def sort_changes(
     changed: Mapping[str, str], readers: Mapping[str, Collection[str]], settings: Collection[str]
 ) -> Changes:
-    """Decide for each variable by the modules that have read it.
+    """Classify changed environment variables by how they can be applied, based on the modules that read them.
 
     Args:
         changed: the new values; empty for a variable that was removed.
         readers: the modules that have read a variable while they were imported (``preload.READERS``).
-        settings: the modules that hold nothing but settings, which can be evaluated again.
+        settings: torch's config modules, which can be re-evaluated.
     """
     found = Changes({}, {}, [])
     for name, value in sorted(changed.items()):
@@ -94,7 +94,7 @@ def no_effect_warning(variables: Collection[str]) -> str:
 
 
 def hide_torch() -> None:
-    """Hide the preloaded torch until the script imports it, to apply the script's variables at that moment."""
+    """Hide the preloaded torch until the script imports it, and apply the script's environment variables then."""
     tempfile: Any = sys.modules.get("tempfile")
     if tempfile is not None:
         # It was derived from the keeper's TMPDIR.
@@ -107,10 +107,10 @@ def hide_torch() -> None:
 
 
 def rehearse_import() -> None:
-    """Hide torch and bring it back, ahead of need.
+    """Hide and re-import torch in advance, so that its copy-on-write page faults do not delay a restart.
 
-    The first write to a page of memory that is shared with the keeper copies the page. With some thousand modules, this
-    took 5 to 10 ms of each restart.
+    The first write to a page of memory that is shared with the fork server copies the page. With some thousand modules,
+    this took 5 to 10 ms of each restart.
     """
     if "torch" in sys.modules:
         hide_torch()
@@ -154,7 +154,7 @@ class _HiddenTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 
 def apply_changes(torch: Any, changed: Mapping[str, str]) -> None:
-    """Make torch use the new values of variables that it has read already, and warn of those that it can't use."""
+    """Reapply changed environment variables that torch has already read, and warn about any that have no effect."""
     settings = {
         name: module
         for name, module in sys.modules.items()
@@ -176,7 +176,7 @@ def apply_changes(torch: Any, changed: Mapping[str, str]) -> None:
 
 
 def evaluate_again(module: Any) -> None:
-    """Run the source of a module of settings again, and take over the settings that have other values now."""
+    """Re-execute a torch config module and copy the settings whose values have changed into the loaded module."""
     twin: Any = ModuleType(module.__name__)
     twin.__file__, twin.__package__ = module.__file__, module.__name__.rpartition(".")[0]
     sys.modules[module.__name__] = twin
@@ -221,7 +221,7 @@ APPLY: dict[Part, Callable[[Any], object]] = {
 def use_threads(count: int) -> None:
     """Make torch and numpy compute with `count` threads, whether the worker is forked or started by exec.
 
-    They read the number when they are loaded; in the keeper that number is 1. The number decides the order of
+    They read the number when they are loaded; in the fork server that number is 1. The number decides the order of
     summation, and so the last bits of the results.
     """
     if "torch" in sys.modules:
@@ -234,7 +234,7 @@ def use_threads(count: int) -> None:
 
 
 def threads_asked_for(environ: Mapping[str, str], *names: str) -> int:
-    """The number in the first of these variables that has one, by default those of torch; 0 if none has."""
+    """Return the first valid thread count in these environment variables (default: `TORCH_THREADS`), or 0."""
     for name in names or TORCH_THREADS:
         # OpenMP's may be a list, with the outermost level first.
         number = environ.get(name, "").partition(",")[0].strip()

@@ -1,4 +1,4 @@
-"""The log in which a worker describes its imports for its standby process, and what both need to watch an import."""
+"""The log in which a worker records its imports for its standby process, and helpers for observing imports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from typing import Any
 from ..shared import source_files
 
 LOG_BYTES = 4 << 20
-"""Only the pages that are written take memory."""
+"""Capacity of an import log in bytes. Only pages that are written use memory."""
 STATUS_BYTES = 1024
 BLANK, IMPORTING, WARM = range(3)
 RANDOM_ID = re.compile(r"[0-9a-f-]{32,}")
@@ -51,7 +51,7 @@ class Step:
 
 
 class ImportLog:
-    """Memory that one process writes, and that its keeper and its standby process read.
+    """A shared memory log of one process's imports, read by its fork server and its standby process.
 
     It needs no descriptor, which a script could close, and no file, which would hold the script's secret variables.
     """
@@ -80,7 +80,7 @@ class ImportLog:
         return module, reason
 
     def append(self, step: Step) -> None:
-        """Raises IndexError if the log is full."""
+        """Add an import to the log. Raises IndexError if the log is full."""
         line = json.dumps(vars(step)).encode() + b"\n"
         self._memory[self._position : self._position + len(line)] = line
         self._position += len(line)
@@ -100,7 +100,7 @@ class ImportLog:
 
 
 def around_loads(watch: Callable[[ModuleSpec], AbstractContextManager[None]]) -> Callable[[], None]:
-    """Load each module within `watch(spec)` from now on. Returns the function that ends this."""
+    """Wrap every subsequent module load in the context `watch(spec)`. Returns a function that removes the hook."""
     bootstrap: Any = importlib._bootstrap
     load = bootstrap._load_unlocked
 
@@ -113,13 +113,13 @@ def around_loads(watch: Callable[[ModuleSpec], AbstractContextManager[None]]) ->
 
 
 def as_part_of_importlib(function: Any) -> Any:
-    """Tracebacks and the `stacklevel` of warnings leave out the frames that have the name of importlib's file."""
+    """Give `function` importlib's file name, so that tracebacks and the `stacklevel` of warnings skip its frames."""
     function.__code__ = function.__code__.replace(co_filename=importlib.__import__.__code__.co_filename)
     return function
 
 
 def users_files(spec: ModuleSpec) -> list[str]:
-    """Where the module is, unless it is part of Python, Seamark or a package that was copied to site-packages."""
+    """Return a user module's paths; empty for the standard library, Seamark and packages in site-packages."""
     if spec.name.partition(".")[0] in source_files.SEAMARK:
         return []
     places = [spec.origin] if spec.has_location and spec.origin else spec.submodule_search_locations or []
@@ -132,7 +132,7 @@ def users_files(spec: ModuleSpec) -> list[str]:
 
 
 def stamp(path: str) -> str:
-    """A text that changes when the file does."""
+    """Return a file's size and modification time as a string, for detecting changes."""
     try:
         found = os.stat(path)
     except OSError:
@@ -149,18 +149,18 @@ def is_standard(module: str) -> bool:
 
 
 def namespace(module: object) -> dict[str, Any]:
-    """The names of a module. `vars` would run the code of a lazy one."""
+    """Return a copy of a module's `__dict__`. Unlike `vars`, this does not load a lazy module."""
     with suppress(AttributeError):
         return dict(object.__getattribute__(module, "__dict__"))
     return {}
 
 
 def fingerprint(name: str) -> str:
-    """A digest of what the names of a module stand for, which is equal in two processes that imported it alike.
+    """Return a digest of a module's globals, which is equal in two processes that imported it in the same way.
 
     It shows whether the module has picked up something that the script had patched or configured. Random ids and
     private numbers are left out, because packages keep a session, a process id or a time in them. So is the
-    variable that a loop over one of the module's sets leaves behind: the order of a set differs between keepers.
+    variable that a loop over one of the module's sets leaves behind: the order of a set differs between fork servers.
     """
     found = []
     names = namespace(sys.modules.get(name))

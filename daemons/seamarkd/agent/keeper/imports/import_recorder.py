@@ -1,7 +1,7 @@
-"""A worker describes its imports of installed packages, so that its standby process can make them in advance.
+"""Records a worker's imports of installed packages, so that its standby process can import them in advance.
 
-The description ends before the first import whose time matters: one that changes something which the script has changed
-before it, such as a seeded generator, or that opens a file for writing or a socket, or loads a module of the user.
+Recording stops before the first import that is unsafe to run early: one that changes state which the script has already
+changed (such as a seeded RNG), opens a socket or a file for writing, or loads a user module.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from .import_log import (
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGCHLD)
 VARIABLE = "$"
-"""In `process_state`, the names of environment variables begin with this."""
+"""Prefix of the keys of environment variables in `process_state`."""
 START, ARITHMETIC = "start", "arithmetic"
-"""The parts of `process_state` that no import may change: the script depends on them without a trace."""
+"""Keys of `process_state` that no import may change, because the script's dependence on them can't be detected."""
 
 
 class Recorder:
-    """Records the imports of this process from now on. No failure of it reaches the script."""
+    """Records all subsequent imports of this process. Errors stop the recording and never reach the script."""
 
     def __init__(self, log: ImportLog) -> None:
         self._log = log
@@ -126,7 +126,7 @@ class Recorder:
 
 
 def process_state() -> dict[str, object]:
-    """What both scripts and imports change, so that their order matters."""
+    """Capture the global state that both scripts and imports may change, which makes their order matter."""
     modules: Mapping[str, Any] = sys.modules
     state: dict[str, object] = {VARIABLE + name: value for name, value in os.environ.items()}
     # A reference to a handler would keep the script's objects from being freed at its end.

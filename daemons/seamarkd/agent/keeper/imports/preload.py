@@ -1,4 +1,4 @@
-"""Importing the job's modules before any worker starts, and whether workers can be forked after that."""
+"""Preloads the job's modules in the fork server, and checks whether workers can still be forked safely."""
 
 from __future__ import annotations
 
@@ -90,9 +90,10 @@ def preload(names: Iterable[str]) -> Preloaded:
 
 
 def flush_files() -> str | None:
-    """Flush the files that modules have opened: otherwise each worker would write their buffers.
+    """Flush the files that preloaded modules have opened, so that forked workers do not each write the buffers.
 
-    Returns why workers can't share one of them. Each would write the end of a compressed file when it closes it.
+    Returns the reason if a file makes forking unsafe, otherwise None. A compressed file open for writing does, because
+    every worker would write its trailer on close.
     """
     kinds: list[type] = [io.IOBase.__base__ or io.IOBase]
     for kind in kinds:
@@ -109,7 +110,7 @@ def flush_files() -> str | None:
 
 
 def register_gloo() -> None:
-    """Have torch register Gloo, as the first process group does. Since 2.14 it reads the metadata of all packages."""
+    """Register the Gloo backend before the first process group does. Since torch 2.14 this scans package metadata."""
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     # No part of torch's documented interface: without it, each new worker does this later.
     with contextlib.suppress(Exception):
@@ -117,7 +118,7 @@ def register_gloo() -> None:
 
 
 def keep_operators_at_exit() -> None:
-    """Spare each worker the 50 ms in which torch would deregister its operators before the process ends."""
+    """Disable torch's deregistration of operators at exit, which would delay each worker's exit by 50 ms."""
     # No part of the documented interfaces: without it, workers only end later.
     with contextlib.suppress(Exception):
         for finalizer, entry in list(vars(weakref.finalize)["_registry"].items()):
@@ -126,7 +127,7 @@ def keep_operators_at_exit() -> None:
 
 
 def use_huge_pages() -> None:
-    """Move the memory filled so far into huge pages. A fork copies one entry for each, instead of 512.
+    """Move the memory filled so far into huge pages. A fork copies one page table entry for each, instead of 512.
 
     With torch loaded, a fork takes 4 ms instead of 15. A kernel before Linux 6.1 refuses, which does no harm.
     """
@@ -197,9 +198,9 @@ def why_unsafe_to_fork(cause: str) -> str | None:
 
 
 def why_environment_needs_exec(env: Mapping[str, str], keeper_env: Mapping[str, str]) -> str | None:
-    """Name a variable that a worker must have from its start on, and that its keeper has with another value."""
+    """Return why a worker needs exec, if a variable read at startup differs from the fork server's; else None."""
     for name in sorted(env.keys() | keeper_env.keys()):
         early = name.startswith(READ_AT_START) and not name.startswith(READ_LATER)
         if early and name not in THREAD_VARIABLES and env.get(name) != keeper_env.get(name):
-            return f"{name} is read when a program starts, and the keeper was started with another value"
+            return f"{name} is read when a program starts, and the fork server was started with another value"
     return None

@@ -1,4 +1,4 @@
-"""Which processes have to end, before a worker runs and at a stop. These rules send no signals themselves.
+"""Decides which processes to terminate before a worker runs and during a stop. The caller sends the signals.
 
 A worker that ended may have left processes: helpers, data loaders, children in sessions of their own. Before another
 worker runs, two kinds of them are ended:
@@ -6,8 +6,8 @@ worker runs, two kinds of them are ended:
 - all that earlier workers of the same slot left;
 - all that failed or killed workers of other slots left: after a restart of all workers, ranks can have other slots.
 
-In the keeper, a slot is the name of a member of the job. Background processes of a worker that ended with 0 live on
-until its slot is filled again, as under torchrun.
+In the fork server, a slot is the name of a member of the job. Background processes of a worker that ended with 0 keep
+running until its slot is filled again, as under torchrun.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NONE: Mapping[int, list[int]] = MappingProxyType({})
 
 
 class WaitingWorkers:
-    """Workers that were started and don't run yet. A worker is identified by its mark."""
+    """Workers that have been created but are still held at their gate, identified by their process mark."""
 
     def __init__(self) -> None:
         self.blocked = False
@@ -61,15 +61,15 @@ class WaitingWorkers:
         self._kill_at = now + LEFTOVER_GRACE_SECONDS
 
     def postpone(self, now: float) -> None:
-        """An earlier worker still ends by itself. The time for what it leaves begins after that."""
+        """Restart the grace period for leftover processes, because an earlier worker is still exiting."""
         self._kill_at = now + LEFTOVER_GRACE_SECONDS
 
     def release(self, record: Record) -> None:
-        """The agent lets the worker run."""
+        """Record that the agent has released this worker."""
         self._released.add(record.mark)
 
     def failed(self, record: Record) -> None:
-        """A worker was killed, or has ended with another code than 0."""
+        """Record that a worker was killed or exited with a nonzero code, so that its leftovers are terminated."""
         self._waiting.pop(record.mark, None)
         self._failed.add(record.mark)
 
@@ -93,7 +93,7 @@ class WaitingWorkers:
         ]
 
     def signals(self, now: float, leftovers: Collection[int]) -> list[Signal]:
-        """The signals to send now."""
+        """Return the signals due for leftover processes: SIGTERM first, and SIGKILL after the grace period."""
         if now >= self._kill_at:
             return [Signal(pid, SIGKILL) for pid in leftovers]
         new = [pid for pid in leftovers if pid not in self._asked]
@@ -119,13 +119,13 @@ class WaitingWorkers:
 
 
 class Alive(NamedTuple):
-    """The processes below the keeper.
+    """The fork server's running descendants.
 
     Attributes:
-        workers, stores: process ids of those that the keeper started.
+        workers, stores: PIDs of the workers and TCPStore servers.
         all: every live process: pid → process group. None if there is none, and no zombie either.
-        has_launched_ranks: whether a worker has a launcher whose ranks live.
-        cleaners: those that remove the semaphores of killed processes, and then end by themselves.
+        has_launched_ranks: whether a worker has a launcher whose ranks are running.
+        cleaners: multiprocessing's resource trackers, which remove the semaphores of killed processes and exit.
     """
 
     workers: Set[int]
@@ -141,16 +141,16 @@ class Alive(NamedTuple):
 
 @dataclass
 class Stop:
-    """A stop in progress. If it is not final, the stores and the keeper live on."""
+    """A stop in progress. If it is not final, the stores and the fork server keep running."""
 
     deadline: float
     final: bool
     asked: set[int] = field(default_factory=set)
     """Process ids that were sent SIGTERM."""
     hasty: bool = False
-    """A job waits for it: workers whose script has failed or left are killed if they have no work left."""
+    """Whether the stop is urgent. If so, failed workers are killed in their destructors unless they have work left."""
     _launchers: set[int] = field(default_factory=set)
-    """Workers that are asked when their ranks have ended."""
+    """PIDs of launcher workers, which receive SIGTERM only after their ranks have exited."""
 
     def hasten(self, deadline: float, final: bool) -> None:
         """Apply another request to stop: the earlier deadline counts, and one final request makes the stop final."""
@@ -163,15 +163,15 @@ class Stop:
         return min(left, STOP_CHECK_SECONDS) if left > 0 else STOP_KILL_SECONDS
 
     def over(self, now: float, alive: Alive) -> bool:
-        """Whether all processes have ended, or the rest is given up."""
+        """Whether the stop is finished: all processes have exited, or the time for killing the rest has run out."""
         ended = alive.all is None or not (self.final or alive.workers or alive.pids(stores=False))
         return ended or now >= self.deadline + STOP_GIVE_UP_SECONDS
 
     def first_signals(self, workers: Iterable[int], launched: Mapping[int, list[int]] = NONE) -> list[Signal]:
-        """Ask the workers to end. The other processes of a worker's group are asked once the worker itself has ended.
+        """Return the signals that begin a stop. The rest of a worker's process group gets SIGTERM after it exits.
 
-        If the processes of a DataLoader ended first, the training would fail before it has saved. A launcher might end
-        them, or might not pass the signal on. So the ranks in ``launched`` are asked in the place of their worker.
+        If DataLoader workers exited first, the run would fail before it has saved. A launcher might kill them, or might
+        not forward the signal. So the ranks in ``launched`` get SIGTERM instead of their launcher.
         """
         found: list[Signal] = []
         for worker in workers:
@@ -183,7 +183,7 @@ class Stop:
         return found
 
     def signals(self, now: float, alive: Alive) -> list[Signal]:
-        """The signals to send now."""
+        """Return the signals due for the remaining processes: SIGTERM before the deadline, and SIGKILL after it."""
         if now >= self.deadline:
             spared = alive.cleaners if now < self.deadline + LEFTOVER_GRACE_SECONDS else ()
             return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final) if pid not in spared]

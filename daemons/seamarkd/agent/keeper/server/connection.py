@@ -1,4 +1,4 @@
-"""The keeper's unix socket, and the connections of agents to it. A packet is one JSON object, with descriptors."""
+"""The fork server's unix socket, and the connections of agents to it. A packet is one JSON object, with descriptors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..base.log import log_line
 from ..base.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message, attached, parse
 
 ACCEPT_RETRY_SECONDS = 0.5
-"""The pause after a connection could not be accepted, for want of descriptors."""
+"""Seconds to wait before retrying `accept` after running out of file descriptors."""
 
 
 class Connection:
@@ -134,22 +134,22 @@ class Listener:
         try:
             sock = listen_again(path)
         except (CannotListenError, OSError) as error:
-            log_line(f"the keeper's socket was removed, and agents can't connect: {error}")
+            log_line(f"the fork server's socket was removed, and agents can't connect: {error}")
             return
-        log_line(f"{path} was removed: the keeper listens there again")
+        log_line(f"{path} was removed: the fork server listens there again")
         self.sock.close()
         self.sock = sock
 
 
 class CannotListenError(Exception):
-    """The keeper can't listen. The message is a sentence that says why."""
+    """Raised when the fork server can't listen on its socket. The message gives the reason."""
 
 
 def listen(path: str) -> socket.socket:
-    """Listen on a path. The socket of a dead keeper is removed from there.
+    """Listen on a path. The socket of a dead fork server is removed from there.
 
     Raises:
-        CannotListenError: another keeper answers there, or the system refuses.
+        CannotListenError: another fork server answers there, or the system refuses.
     """
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     usual_umask = os.umask(0o177)
@@ -157,7 +157,9 @@ def listen(path: str) -> socket.socket:
         if os.path.exists(path) and stat.S_ISSOCK(os.stat(path).st_mode):
             with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as other:
                 if other.connect_ex(path) == 0:
-                    raise CannotListenError(f"another keeper answers on {path}: connect to it instead of starting one")
+                    raise CannotListenError(
+                        f"another fork server answers on {path}: connect to it instead of starting one"
+                    )
             os.unlink(path)
         sock.bind(path)
         sock.listen()

@@ -1,4 +1,4 @@
-"""Workers whose script is over, and whose interpreter frees its objects. With torch loaded that takes seconds.
+"""Monitors workers during interpreter shutdown, after their script has finished. With torch this takes seconds.
 
 Destructors complete files in this time, so such a worker gets no SIGTERM, and a success counts only once the process is
 gone. A failure is reported at once. The next worker waits only if the old one holds something that it may need.
@@ -20,17 +20,17 @@ from ..shared import marks
 
 EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
 DEFAULT_SECONDS = 20.0
-"""Shorter than the time for which the other ranks wait for a replacement."""
+"""Default exit timeout. It is shorter than the time that the other ranks wait for a replacement."""
 WORKING_SHARE = 0.01
 """The fraction of one CPU that counts as work. A destructor that only polls uses less."""
 MOST_PERIODS = 30
-"""A thread that waits for a GPU seems to work, so work does not count for ever."""
+"""Maximum number of timeout periods for an active worker. A thread that spins on a GPU looks active forever."""
 FILES_SHOWN = 3
 TCP_LISTEN = "0A"
 
 
 def exit_timeout(env: Mapping[str, str]) -> float:
-    """The seconds for which a worker with this environment may stand still in its destructors."""
+    """Return the seconds for which a worker's destructors may stall, from `SEAMARK_EXIT_TIMEOUT` in `env`."""
     with contextlib.suppress(ValueError):
         if 0 < (seconds := float(env.get(EXIT_TIMEOUT, ""))) < math.inf:
             return seconds
@@ -39,7 +39,7 @@ def exit_timeout(env: Mapping[str, str]) -> float:
 
 @dataclass
 class Ending:
-    """One such worker. ``status`` is that of its script, and ``since`` is the time at which the script was over."""
+    """A worker in interpreter shutdown. ``status`` and ``since`` are its script's exit status and finish time."""
 
     record: Record
     status: int
@@ -56,7 +56,7 @@ class Ending:
         return self.since + self.periods * self.record.exit_timeout
 
     def hangs(self) -> bool:
-        """Whether the worker has stood still until its deadline. Otherwise it gets another one."""
+        """Whether the worker stalled for a whole period or has used all periods. Advances the deadline."""
         self.periods += 1
         return not self._has_worked() or self.periods > MOST_PERIODS
 
@@ -71,7 +71,7 @@ class Ending:
         )
 
     def is_in_the_way(self) -> bool:
-        """Whether the next worker may need what this one holds: a GPU, a file, a port, or what its children have."""
+        """Whether this worker holds something that its replacement may need: a GPU, a file, a port or children."""
         pid = self.record.pid
         try:
             holds = has_gpu() or self.has_work_left() or _has_fixed_port(pid)
@@ -81,7 +81,7 @@ class Ending:
             return True
 
     def has_work_left(self) -> bool:
-        """Whether its destructors may still have to complete a file, or to end a child."""
+        """Whether the worker's destructors may still need to finish a file or stop a child process."""
         pid = self.record.pid
         try:
             has_children = any(mark == self.record.mark and other != pid for other, mark in marks.marked().items())
@@ -101,7 +101,7 @@ class Ending:
 
 
 def _descriptors(pid: int) -> dict[str, str]:
-    """What each descriptor of a process leads to."""
+    """Map each open file descriptor of a process to its target in /proc."""
     found = {}
     with contextlib.suppress(OSError):
         for fd in os.listdir(f"/proc/{pid}/fd"):

@@ -1,7 +1,7 @@
 """The code of a job on this node: its copy of Seamark, and the log of the user's files that its workers run.
 
-The agent names a directory for both. The job's first keeper makes the copy, which also has the keeper's own files, and
-the agent starts later keepers from there.
+The agent names a directory for both. The job's first fork server makes the copy, which also has the fork server's own
+files, and the agent starts later fork servers from there.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..children.child_process import PROGRAM
 from ..shared import DIRECTORIES, code_copy, source_files
 
 DIRECTORY = "SEAMARK_CODE_DIRECTORY"
-"""The variable with the directory. An option would be refused by the keepers of earlier releases."""
+"""Environment variable with the job's code directory. Fork servers of earlier releases would reject an option."""
 COPY = "copy"
 SOURCES = "sources"
 KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
@@ -25,16 +25,16 @@ KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
 It ends like the installed path, because stack traces and process lists are searched for that suffix.
 """
 UNKNOWN = "unknown"
-"""In place of the digest of a Seamark that could not be read, or that a keeper of an earlier release has imported."""
+"""Placeholder digest for Seamark code that could not be read, or was loaded by an earlier release's fork server."""
 
 
 def program_in(directory: str) -> str:
-    """The keeper's program in the job's copy."""
+    """The fork server's program in the job's copy."""
     return os.path.join(directory, COPY, KEEPER_IN_COPY, "__main__.py")
 
 
 def back_up_own_copy() -> None:
-    """A process that was started by exec from a copy reads it into memory, as a forked one has it from its keeper."""
+    """Back up the job's copy of Seamark in memory in a process started by exec. Forked processes inherit the backup."""
     place, in_copy, _ = PROGRAM.rpartition(f"/{COPY}/{KEEPER_IN_COPY}/")
     if in_copy:
         with contextlib.suppress(OSError):
@@ -42,16 +42,18 @@ def back_up_own_copy() -> None:
 
 
 class JobCode:
-    """Makes the job's copy if there is none, and lets this process import from it. Without one the job still runs.
+    """Creates the job's copy of Seamark if needed, and makes this process import from it.
+
+    The job still runs if the copy cannot be made.
 
     Args:
-        directory: from the agent; empty if that is of an earlier release.
+        directory: the code directory given by the agent; empty for agents of earlier releases.
 
     Attributes:
-        digest: of the client library that the job's workers get.
+        digest: the digest of the client library that the job's workers get.
         copied: whether they get it from a copy.
         error: why the copy could not be made.
-        program: starts a process by exec.
+        program: the script used to start a process by exec.
     """
 
     def __init__(self, directory: str) -> None:
@@ -90,7 +92,7 @@ class JobCode:
             shutil.rmtree(self._place, ignore_errors=True)
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
-        """What a worker needs in its environment besides ``env``."""
+        """Return the environment variables to add to ``env`` for the job's Seamark copy and source file log."""
         log = {source_files.LOG: os.path.join(self.directory, SOURCES)} if self.directory else {}
         return log | (code_copy.search_path(self._place, env) if self.copied else {})
 

@@ -33,7 +33,7 @@ class Launcher:
     """Starts the processes that the agent requests.
 
     Args:
-        environ: the environment that the keeper was started with.
+        environ: the environment that the fork server was started with.
         preloaded: the modules that forked workers have loaded.
         code: the job's copy of Seamark.
         memory: the descriptor of the job's memory, if it has one.
@@ -50,7 +50,7 @@ class Launcher:
         self.standbys = StandbyPool(import_ahead=bool(preloaded.modules))
 
     def launch(self, request: Message, records: Records) -> Record | ForkedChild:
-        """Returns the new process's record; in a forked child itself, the `ForkedChild`."""
+        """Start the requested worker or store. Returns its record in the parent, and a `ForkedChild` in the child."""
         kind = text(request, "kind")
         if kind == "worker":
             self.writer.call_off(time.monotonic())
@@ -61,7 +61,7 @@ class Launcher:
         raise Refused("malformed", f"kind must be 'worker' or 'store', not {kind[:80]!r}")
 
     def expect(self, request: Message) -> None:
-        """Have standby processes for the request's workers, which may come later."""
+        """Register the workers in a `warm` request, so that standby processes are forked for them."""
         workers, imports = request.get("workers"), request.get("imports")
         if not isinstance(workers, list) or not all(isinstance(item, dict) for item in workers) or not is_text(imports):
             raise Refused("malformed", "workers must be a list of objects, and imports a string")
@@ -74,7 +74,7 @@ class Launcher:
         self.standbys.expect(expected)
 
     def imports(self) -> str | None:
-        """What a worker has imported, for the `expect` of another keeper; None while it is importing."""
+        """What a worker has imported, for the `expect` of another fork server; None while it is importing."""
         found = self.standbys.imports()
         if found is None:
             return None
@@ -196,7 +196,7 @@ def worker_task(request: Message) -> Worker:
         raise Refused("bad_cwd", f"the working directory {cwd} doesn't exist on this node")
     cpus = request.get("cpus", [])
     if not isinstance(cpus, list) or not all(type(cpu) is int and 0 <= cpu < 1 << 16 for cpu in cpus):
-        raise Refused("malformed", "cpus must be a list of processor numbers")
+        raise Refused("malformed", "cpus must be a list of CPU numbers")
     return Worker(argv, flag(request, "module"), cwd, integer(request, "num_threads", 1, 1 << 16), cpus)
 
 

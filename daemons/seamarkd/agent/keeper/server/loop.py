@@ -1,4 +1,4 @@
-"""The keeper's event loop: requests of the agent, exits of processes, and deadlines."""
+"""The fork server's event loop: requests of the agent, exits of processes, and deadlines."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ STANDBY_DELAY_SECONDS = 0.5
 
 
 class Keeper:
-    """Serves one agent at a time: the one with the highest epoch.
+    """The fork server's event loop. It serves only the agent with the highest epoch.
 
     Args:
         job: the job's name.
         listener: where agents connect.
         launcher: starts the processes.
         preloaded: what the agent is told about the imported modules.
-        linger: seconds to wait for another agent when one is gone; None: for ever.
+        linger: seconds to wait for another agent when one is gone; None: forever.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Keeper:
         self._epoch = 0
         self._records = Records()
         self._endings: dict[int, Ending] = {}
-        """By process id. Those that have failed are not among the living records any more."""
+        """Workers in interpreter shutdown, by PID. Failed workers are no longer in the living records."""
         self._waiting = WaitingWorkers()
         self._reserved = ReservedDescriptor()
         self._stop: Stop | None = None
@@ -109,7 +109,7 @@ class Keeper:
         return self._agent is not None
 
     def serve(self) -> ForkedChild | None:
-        """Returns None after the final stop; in a forked child, the `ForkedChild`."""
+        """Run the event loop. Returns None after the final stop, or a `ForkedChild` in a forked child."""
         self._catch_signals()
         if not os.path.exists(self._listener.sock.getsockname()):
             # The socket was removed during the imports, perhaps before the agent could connect.
@@ -120,7 +120,7 @@ class Keeper:
         except Exception as error:
             # Otherwise the agent would take this keeper for killed, and start one after the other.
             if self._agent is not None and os.getpid() == pid:
-                sentence = f"unexpected error in the keeper: {type(error).__name__}: {error}"[:2000]
+                sentence = f"unexpected error in the fork server: {type(error).__name__}: {error}"[:2000]
                 self._agent.send({"type": "error", "id": None, "code": "unexpected", "error": sentence})
             raise
 
@@ -147,12 +147,12 @@ class Keeper:
                 # The agent has found no socket.
                 self._listener.restore()
             if signal.SIGTERM in signals:
-                log_line("the keeper got SIGTERM, and stops the workers")
+                log_line("the fork server got SIGTERM, and stops the workers")
                 # Slurm and systemd signal every process of a job, so the workers may be saving.
                 self._begin_stop(now + self._writer.timeout, final=True)
             if self._stop_without_agent_at is not None and now >= self._stop_without_agent_at:
                 self._stop_without_agent_at = None
-                log_line("no agent has connected in time: the keeper stops the workers")
+                log_line("no agent has connected in time: the fork server stops the workers")
                 self._begin_stop(now + LINGER_GRACE_SECONDS, final=True)
             if self._fork_standbys_at is not None and now >= self._fork_standbys_at:
                 self._fork_standbys_at = None
@@ -169,7 +169,7 @@ class Keeper:
                 return None
 
     def close(self) -> None:
-        """Close every descriptor in a forked child. The keeper still uses them, so nothing is shut down."""
+        """Close every descriptor in a forked child. The fork server still uses them, so nothing is shut down."""
         for sock in (self._listener.sock, self._wakeup, self._waker):
             sock.close()
         for connection in self._connections.values():
@@ -233,7 +233,7 @@ class Keeper:
     def _carry_out(self, connection: Connection, request: Message) -> ForkedChild | None:
         kind = text(request, "type")
         if kind not in self._requests:
-            raise Refused("unknown", f"the keeper doesn't know the request {kind[:80]!r}")
+            raise Refused("unknown", f"the fork server doesn't know the request {kind[:80]!r}")
         if kind != "hello" and connection is not self._agent:
             raise Refused("hello_first", "the first request must be hello, with the agent's epoch")
         return self._requests[kind](connection, request)
@@ -307,7 +307,7 @@ class Keeper:
                 # that. With a GPU it must, because it needs the GPU memory of the killed one.
                 leftovers = [pid for pid in leftovers if pid not in self._records.living]
             if self._waiting.unblock(now, leftovers) and leftovers:
-                log_line(f"a worker starts although processes of the one before it can't be killed: {leftovers}")
+                log_line(f"starting a worker although processes of the previous worker can't be killed: {leftovers}")
         for record in self._waiting.take_ready():
             record.open_gate()
 
@@ -353,7 +353,7 @@ class Keeper:
         record = self._records.get(process_key(request))
         if record is None:
             if self._stop is not None:
-                raise Refused("stopping", "the keeper is stopping, and starts no more processes")
+                raise Refused("stopping", "the fork server is stopping, and starts no more processes")
             held = flag(request, "held")
             launched = self._launcher.launch(request, self._records)
             if isinstance(launched, ForkedChild):
@@ -431,7 +431,7 @@ class Keeper:
 
     def _on_warm(self, connection: Connection, request: Message) -> None:
         if self._stop is not None:
-            raise Refused("stopping", "the keeper is stopping, and starts no more processes")
+            raise Refused("stopping", "the fork server is stopping, and starts no more processes")
         self._launcher.expect(request)
         self._fork_standbys_at = time.monotonic()
         connection.send({"type": "warming", "id": request_id(request)})
@@ -457,7 +457,7 @@ class Keeper:
         self._stop.hasten(deadline, final)
 
     def _advance_stop(self, stop: Stop, now: float) -> bool:
-        """Returns whether the stop is complete and the keeper has to end."""
+        """Advance a stop in progress. Returns True once a final stop is complete and the fork server must exit."""
         stop.asked |= self._endings.keys()
         if stop.hasty:
             # Freeing torch takes seconds, during which a worker keeps its port, its GPU, and its peers waiting.
@@ -492,7 +492,7 @@ class Keeper:
         return stop.final
 
     def _descendants(self) -> dict[int, int] | None:
-        """As in `Alive.all`. If the system refuses the search, only the processes that the keeper started."""
+        """Return the descendants for `Alive.all`, or only the recorded processes if /proc can't be scanned."""
         if not self._has_children:
             return None
         try:

@@ -1,7 +1,7 @@
-"""The writer: the process that puts the newest snapshot on the disk before the job's memory is freed.
+"""Manages the writer, a process that saves an emergency checkpoint before the job's snapshot memory is freed.
 
-It writes at once, and again when its standard input ends, which means that all workers here have ended. It may be
-killed at any time.
+The writer saves the newest snapshot immediately, and again at EOF on its standard input, which signals that all workers
+on this node have exited. It may be killed at any time.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ MODULE = "seamark._storage.last_save"
 SAVE_TIMEOUT, DEFAULT_SECONDS, MOST_SECONDS = "SEAMARK_SAVE_TIMEOUT", 30.0, 86_400.0
 SAVE_PERIODS = 10
 LEAST_PROGRESS = 1 << 20
-"""Bytes. A writer that has written so many in its time gets that time once more."""
+"""Bytes that the writer must write within one timeout period to be granted another period."""
 KILL_SECONDS = 2.0
-"""How long the keeper waits for a writer that it has killed. On a dead mount, that one may never end."""
+"""Seconds to wait for a killed writer to exit. On a dead mount, it may never exit."""
 
 
 def save_timeout(env: Mapping[str, str]) -> float:
@@ -35,14 +35,14 @@ def save_timeout(env: Mapping[str, str]) -> float:
 
 
 class Writer:
-    """Starts and ends the writer of one keeper.
+    """Starts and stops a fork server's emergency checkpoint writer.
 
     Attributes:
-        env: its environment. That of a worker replaces the keeper's own, so that it can send reports.
-        timeout: the job's time to save.
+        env: the writer's environment. A worker's is used once known, so that the writer can send reports.
+        timeout: the job's save timeout in seconds.
         pids: the running writer, and those that were killed and have not ended. Each leads a process group.
         deadline: when to call `tick`.
-        problem: why the last save may be missing.
+        problem: why the emergency checkpoint may be missing.
     """
 
     def __init__(self, env: Mapping[str, str], code: JobCode, memory: int | None) -> None:
@@ -56,37 +56,40 @@ class Writer:
         self._pid = self._written = self._periods = 0
         self._stdin: int | None = None
         self._is_last = False
-        """No other writer follows this one."""
+        """Whether the job is ending on this node, so that no further writer will be started."""
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the keeper must not end yet."""
+        """Whether the fork server must wait for a writer before it exits."""
         return bool(self._pid or (self.pids and self.deadline is not None))
 
     def begin_early(self, workers_end_at: float) -> None:
-        """The workers were asked to end. If no final stop follows in time, the job goes on here after all."""
+        """Start the writer when the workers are asked to exit. It is killed if no final stop follows in time."""
         if not self._is_last and self._start():
             self.deadline = workers_end_at + self.timeout
 
     def call_off(self, now: float) -> None:
-        """The job goes on here."""
+        """Kill a writer that was started early, because the job continues on this node."""
         if not self._is_last:
             self._kill(now)
 
     def begin(self) -> None:
-        """The job ends here."""
+        """Start the final writer, if one is needed, because the job is ending on this node."""
         if not self._is_last and self._start():
             self._is_last, self.deadline = True, None
 
     def finish(self, now: float) -> None:
-        """All workers have ended. They may have taken their first snapshot during the stop."""
+        """Tell the writer that all workers have exited.
+
+        Starts the writer if necessary, since the workers may have taken their first snapshot during the stop.
+        """
         self.begin()
         if self._stdin is not None:
             self.close()
             self.deadline = now + self.timeout
 
     def skip(self, now: float) -> None:
-        """The job ends here without a last save."""
+        """Kill the writer, so that the job ends on this node without an emergency checkpoint."""
         self._is_last, self.problem = True, ""
         self._kill(now)
 
@@ -109,7 +112,7 @@ class Writer:
         return self._written >= before + LEAST_PROGRESS and self._periods < SAVE_PERIODS
 
     def reaped(self, pid: int, status: int) -> None:
-        """A child of the keeper has ended with this exit code, or minus this signal."""
+        """Handle a child's exit if it was a writer. `status` is the exit code, or the negated signal number."""
         self.pids.discard(pid)
         if pid == self._pid:
             self._pid, self.deadline = 0, None
@@ -164,4 +167,4 @@ class Writer:
 
     def _failed(self, how: str) -> None:
         self.problem = f"its writer {how}"
-        log_line(f"the last save may be missing: {self.problem}")
+        log_line(f"the emergency checkpoint may be missing: {self.problem}")

@@ -1,7 +1,7 @@
-"""Carries a worker's imports to the standby processes of a warm node, which has no worker to follow.
+"""Transfers a worker's import log to the standby processes of a warm spare node, which has no worker of its own.
 
-It is not known which rank will come there. So only imports that the script has not prepared are carried: a variable
-that it sets may depend on the rank or the host.
+It is not known which rank will move there. So only imports that precede the script's changes to environment variables
+are transferred, since those values may depend on the rank or host.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from itertools import takewhile
 from ..imports.import_log import LOG_BYTES, ImportLog, Step, stamp
 
 CODE = "\0code"
-"""Stands for the directory of the job's Seamark, which differs between nodes. No path has this character."""
+"""Placeholder for the job's Seamark directory, which differs between nodes. No real path contains NUL."""
 SET_BY_AUTO_RESUME = {"PYTHONPATH", "SEAMARK_LOOPS_DIRECTORY"}
 """Environment variables with paths that ``--auto-resume`` changes before the script starts.
 
@@ -27,7 +27,7 @@ They change identically on all ranks, and are transferred in the same way as ``s
 
 
 def pack(steps: Iterable[Step], code_directory: str, argv: list[str]) -> str:
-    """The first steps of a worker with these arguments, as far as they hold for any rank with the same files."""
+    """Serialize a worker's `argv` and its leading imports that are valid for any rank with the same source files."""
     plain = []
     for step in takewhile(lambda step: step.variables.keys() <= SET_BY_AUTO_RESUME, steps):
         if any(stamp(path) != old for path, old in step.files.items()):
@@ -37,7 +37,7 @@ def pack(steps: Iterable[Step], code_directory: str, argv: list[str]) -> str:
 
 
 def unpack(text: str, code_directory: str, argv: list[str]) -> ImportLog:
-    """A log with the steps that hold for a worker with these arguments on this host."""
+    """Deserialize the output of `pack`, keeping the imports that are valid for `argv` and this host's files."""
     log = ImportLog()
     try:
         its_argv, plain = json.loads(zlib.decompressobj().decompress(base64.b64decode(text), LOG_BYTES))
@@ -51,7 +51,7 @@ def unpack(text: str, code_directory: str, argv: list[str]) -> ImportLog:
 
 
 def _moved(step: Step, old: str, new: str) -> Step:
-    """The step with another directory of the job's Seamark."""
+    """Return `step` with the job's Seamark directory changed from `old` to `new` in all paths."""
 
     def renamed(path: list[str]) -> list[str]:
         return [new + entry[len(old) :] if old and entry.startswith(f"{old}/") else entry for entry in path]
@@ -67,7 +67,7 @@ def _described(step: Step, describe: Callable[[str], str]) -> dict[str, str]:
 
 
 def _digest(path: str) -> str:
-    """Equal copies of a file on two hosts have different times of change."""
+    """Hash a file's content. Modification times can't be compared, since they differ between copies on two hosts."""
     try:
         with open(path, "rb") as file:
             return hashlib.blake2b(file.read(), digest_size=16).hexdigest()

@@ -1,7 +1,7 @@
-"""A standby process repeats the imports that its worker has recorded, each under the conditions that it had there.
+"""Replays a worker's recorded imports in its standby process, under the same conditions as in the worker.
 
-An import can't be undone. So a standby process ends as soon as one does something that it must not, or gives
-another result than in the worker. The keeper then forks another standby process, which stops before that import.
+An import can't be undone, so the standby process exits as soon as an import has a forbidden side effect or a different
+result than in the worker. The fork server then forks a new standby process, which stops before that import.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ PER_START = frozenset((
     "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "SEAMARK_INCARNATION",
     "SEAMARK_GENERATION", "SEAMARK_STORE", "SEAMARK_STATE_DICT", STDERR_COPY, PROGRESS_FD, MEMORY_FD,
 ))  # fmt: skip
-"""The variables in which two workers of one rank may differ. An import that reads one of them is not made ahead."""
+"""Environment variables that may change when a rank restarts. Imports that read them are not run in advance."""
 PER_PLACE = frozenset((
     "RANK", "ROLE_RANK", "GROUP_RANK", "WORLD_SIZE", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE", "SEAMARK_MEMBER",
 ))  # fmt: skip
@@ -66,14 +66,14 @@ WITHOUT_CUDA = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable, `torch.cuda.is_available()` does not start CUDA."""
 
 QUIET_SECONDS = 2.0
-"""A standby process begins when its worker has imported nothing for so long. Until then, that needs the processor."""
+"""Seconds without an import in the worker before its standby starts importing, to avoid competing for the CPU."""
 # A process without privileges can't take back a nice value or SCHED_IDLE, and threads would inherit them. Instead,
 # after each turn a standby process sleeps for as long as it had to wait for a processor.
 TURN_SECONDS = 0.05
 
 
 def memory_limit(env: Mapping[str, str]) -> int:
-    """The bytes that the imports of a standby process may take. A word such as `none` turns them off, as 0 does."""
+    """Return the memory limit in bytes for a standby's imports. 0 or a word such as `none` disables them."""
     text = env.get(SPARE_MEGABYTES, "").strip()
     return (int(text) if text.isdecimal() else 0 if text else DEFAULT_MEGABYTES) << 20
 
@@ -85,10 +85,10 @@ def same_rank(old: ChildSpec, new: ChildSpec, unknown: Collection[str] = PER_STA
 
 
 class ImportsAhead:
-    """The imports of a standby process.
+    """Runs a worker's imports in advance in its standby process.
 
     Args:
-        sock: becomes readable when the keeper needs the standby process, or has ended.
+        sock: becomes readable when the fork server needs the standby process, or has ended.
         spec: what the running worker was started with.
         source: that worker's log.
         log: this process's log.
@@ -131,7 +131,7 @@ class ImportsAhead:
         self._turn_began = 0.0
 
     def run(self) -> None:
-        """Returns when the keeper needs this standby process."""
+        """Replay the worker's imports until the fork server needs this standby process."""
         if self._is_foreign:
             self._steps = self._source.all_steps()
             self._import_useful()
@@ -151,7 +151,10 @@ class ImportsAhead:
             self._import_up_to(end)
 
     def finish(self, spec: ChildSpec) -> ChildSpec | None:
-        """What to run as a worker. None if the imports were made for another rank, or for files that have changed."""
+        """Prepare this standby to become a worker, and return the spec to run.
+
+        Returns None if the imports were made for another rank, or if the source files have changed.
+        """
         steps = self._steps[: self._done]
         if not steps:
             return spec
@@ -177,7 +180,7 @@ class ImportsAhead:
         return replace(spec, task=task, env=env)
 
     def _compare(self, step: Step) -> None:
-        """The script has come to an import that was made ahead. Warn if it has prepared it otherwise this time."""
+        """Warn if the environment or `sys.path` has changed when the script reaches an import that ran in advance."""
         expected = {**self._spec.env, **self._variables, **step.variables}
         differing = [
             name
@@ -226,7 +229,7 @@ class ImportsAhead:
         log_line(f"{who} has {count} modules ({megabytes} MB, {seconds:.1f} s)", self._keeper_log)
 
     def _prepare(self) -> None:
-        """Become what the worker was before its script's first line."""
+        """Put this process into the state that the worker had just before its script started."""
         self._memory = private_bytes()
         self._keeper_log, stdin = os.dup(2), os.dup(0)
         self._undo.callback(os.close, self._keeper_log)
@@ -291,11 +294,11 @@ class ImportsAhead:
         self._variables |= {name: after.get(name) for name in before | after if before.get(name) != after.get(name)}
 
     def _watch(self, spec: ModuleSpec) -> contextlib.AbstractContextManager[None]:
-        """Called before each module is loaded."""
+        """Check each module before it is loaded, exiting if it is not allowed, and throttle the CPU usage."""
         if users_files(spec) or (self._task.module and spec.name == self._task.argv[0]):
             self._give_up(f"it imports {spec.name}, which is the script's own")
         if not is_standard(spec.name) and not any(spec.name in step.modules for step in self._steps):
-            self._give_up(f"it imports {spec.name}, which the worker has not")
+            self._give_up(f"it imports {spec.name}, which the worker has not imported")
         if spec.name == "torch" and not self._has_torch:
             self._give_up("it imports torch, which --preload does not name")
         if time.monotonic() - self._turn_began >= TURN_SECONDS:
@@ -313,14 +316,14 @@ class ImportsAhead:
             self._give_up("it starts the GPU's driver")
 
     def _give_up(self, reason: str) -> NoReturn:
-        """End the process, and what it has started. The importing code could catch an exception."""
+        """Record `reason` and kill this process group. An exception could be caught by the code being imported."""
         self._log.note_import(self._log.last_import()[0], reason)
         os.killpg(0, signal.SIGKILL)
         os._exit(1)
 
 
 class Bindings:
-    """What the names of modules and of their classes stand for, to find out whether an import patches one."""
+    """A record of module and class attributes, used to detect monkey-patching by an import."""
 
     def __init__(self) -> None:
         self._seen: set[str] = set()
@@ -340,7 +343,10 @@ class Bindings:
                     self._spaces.append((f"{name}.{key}", vars(value), dict(vars(value))))
 
     def first_change(self) -> str | None:
-        """A function, class or public setting that was replaced. Private values are mostly caches and counters."""
+        """Return the name of a replaced function, class or public setting, or None.
+
+        Private values are ignored, because they are mostly caches and counters.
+        """
         for label, now, old in self._spaces:
             if not all(map(operator.is_, old.values(), now.values())):
                 for key, value in old.items():
@@ -369,8 +375,9 @@ def before_statements(checks: dict[str, Callable[[], None]]) -> None:
 
 def other_value_warning(module: str, names: Collection[str]) -> str:
     return (
-        f"seamark: {module} was imported in advance, with the {', '.join(names)} that the script had set before the "
-        f"restart; set the same at each start, or turn that off with {SPARE_MEGABYTES}=0"
+        f"seamark: {module} was imported in advance, with the {', '.join(names)} that the script had set "
+        "before the restart, so it may ignore the new values; set the same values at each start, or "
+        f"disable early imports with {SPARE_MEGABYTES}=0"
     )
 
 
@@ -382,7 +389,7 @@ def private_bytes() -> int:
 
 
 def waited_nanoseconds() -> int:
-    """How long this thread has waited for a processor; 0 if the kernel doesn't count that."""
+    """How long this thread has waited for a CPU; 0 if the kernel doesn't count that."""
     with contextlib.suppress(OSError), open("/proc/thread-self/schedstat") as file:
         return int(file.read().split()[1])
     return 0

@@ -1,7 +1,7 @@
 """The standby processes: one process for each rank, forked in advance, which waits to replace that rank's worker.
 
-A standby process has already dropped the keeper's state. While it waits on a socket for what it has to run, it
-imports what the worker has imported (`import_ahead`). If a rank has no standby process that is ready, the keeper
+A standby process has already dropped the fork server's state. While it waits on a socket for what it has to run, it
+imports what the worker has imported (`import_ahead`). If a rank has no standby process that is ready, the fork server
 forks. On a warm node, they wait for workers that may come, and import what a worker on another node has.
 """
 
@@ -32,7 +32,7 @@ TAKEN = b"\1"
 
 @dataclass
 class StandbyProcess:
-    """A standby process, as the keeper sees it. It is forgotten when it is reaped, so its pid is never another's."""
+    """The fork server's handle to a standby process. It is dropped on reaping, so its PID is never stale."""
 
     pid: int
     sock: socket.socket
@@ -65,14 +65,14 @@ class Rank:
     """The newest worker of a slot, and its standby process."""
 
     pid: int
-    """0 for a worker that may come to a warm node."""
+    """The worker's PID, or 0 for a worker that is only expected on a warm spare node."""
     spec: ChildSpec
     log: ImportLog
     standby: StandbyProcess | None = None
 
 
 class StandbyPool:
-    """The standby processes of one keeper.
+    """The standby processes of one fork server.
 
     Args:
         import_ahead: whether they may import modules.
@@ -87,7 +87,7 @@ class StandbyPool:
         return {rank.standby.pid for rank in self._ranks.values() if rank.standby is not None}
 
     def start(self, slot: str, spec: ChildSpec, living: Collection[int]) -> int:
-        """Make a standby process this worker, or else fork. Returns as `os.fork` does.
+        """Start a worker in a standby process, or fork if none is ready. Returns the PID, or 0 in the child.
 
         Args:
             slot, spec: the new worker.
@@ -140,7 +140,7 @@ class StandbyPool:
         return None
 
     def reaped(self, pid: int) -> bool:
-        """A child has ended. Returns whether it was a standby process that ended in an import and needs a successor."""
+        """Handle a child's exit. Returns whether it was a standby that died during an import and must be replaced."""
         for rank in self._ranks.values():
             if (standby := rank.standby) is not None and standby.pid == pid:
                 rank.standby = None
@@ -160,14 +160,14 @@ class StandbyPool:
         self._ranks.clear()
 
     def close(self) -> None:
-        """Close the keeper's descriptors and logs in a forked child."""
+        """Close the fork server's descriptors and logs in a forked child."""
         for rank in self._ranks.values():
             if rank.standby is not None:
                 rank.standby.sock.close()
         self._ranks.clear()
 
     def _arrive(self, slot: str, spec: ChildSpec) -> None:
-        """An expected worker has come."""
+        """Assign the standby process of an expected worker to `slot` when that worker starts on this node."""
         if slot not in self._ranks and _expected(spec) in self._ranks:
             self._ranks[slot] = self._ranks.pop(_expected(spec))
             # Later standby processes know their rank, so they may get further.
@@ -208,14 +208,17 @@ class StandbyPool:
 
 
 def _expected(spec: ChildSpec) -> str:
-    """In place of a slot: the worker's number on its node. With `--virtual-local-rank`, LOCAL_RANK is always 0."""
+    """Return the pool key of an expected worker, which is based on its local rank.
+
+    The local rank is computed from RANK, because LOCAL_RANK is always 0 with `--virtual-local-rank`.
+    """
     with contextlib.suppress(KeyError, ValueError, ZeroDivisionError):
         return f"\0{int(spec.env['RANK']) % int(spec.env['LOCAL_WORLD_SIZE'])}"
     return "\0"
 
 
 def stand_by(sock: socket.socket, ahead: ImportsAhead) -> ChildSpec:
-    """Wait for what the standby process has to run. The process ends if the keeper closes the socket."""
+    """Wait for what the standby process has to run. The process ends if the fork server closes the socket."""
     show_command_line(["seamark-spare"])
     rehearse_import()
     ahead.run()
