@@ -146,7 +146,7 @@ def test_without_any_one_of_its_names_the_trainer_trains_with_one_note(tmp_path:
     assert {"CheckpointManager._should_save", "CheckpointManager._find_load_step"} < results.keys()
     for name, result in results.items():
         assert (result["updates"], len(result["notes"])) == (1, 1), (name, result)
-        assert "runs as without auto-resume" in result["notes"][0], name
+        assert "runs without auto-resume" in result["notes"][0], name
         assert f"has no {name.rpartition('.')[2]}" in result["notes"][0], name
 
 

@@ -81,7 +81,11 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         codes.append(run(home, command))
     terminal = (disturbed / "terminal").read_text(errors="replace")
     notes = dict.fromkeys(
-        re.findall(r"^note: (?!an earlier run|the run keeps|the training continues from).*", terminal, re.MULTILINE)
+        re.findall(
+            r"^note: (?!resuming from|an earlier run|the run keeps|the training continues from).*",
+            terminal,
+            re.MULTILINE,
+        )
     )
     expected, found = results(plain), results(disturbed)
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]

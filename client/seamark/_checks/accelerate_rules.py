@@ -1,4 +1,4 @@
-"""Refuses loops with Accelerate whose result would differ from that without Seamark, and names those where it may."""
+"""Rejects Accelerate loops whose result would differ under Seamark, and warns about loops whose result may differ."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from seamark._worker import frameworks
 from seamark._worker.notices import tell_user
 
 PORT = (
-    "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the optimizer "
-    "and the schedule to accelerator.prepare(), and commit the prepared ones (docs/frameworks.md)"
+    "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the "
+    "optimizer and the LR scheduler to accelerator.prepare(), and commit the prepared ones (docs/frameworks.md)"
 )
 SHARDING = ("FSDP", "DEEPSPEED", "MEGATRON_LM")
 """With these values of ``distributed_type``, ``prepare`` replaces the parameters."""
 
 
 class WrongAccelerateLoop(RestartAbort, RuntimeError):
-    """Ends the job. It would succeed with a wrong result."""
+    """Aborts a job whose Accelerate loop would otherwise succeed with a wrong result."""
 
 
 class AccelerateRules:
     """Checks each commit while an ``Accelerator`` exists.
 
     Attributes:
-        is_ported: the state is from ``live_state``. A script that has it from ``call.live`` may follow the manual of
-            release 0.2.0, which said not to prepare a schedule.
-        settings: those of Accelerate at the last commit.
+        is_ported: whether the state comes from ``live_state``. A script that uses ``call.live`` directly may follow the
+            manual of release 0.2.0, which said not to prepare an LR scheduler.
+        settings: Accelerate's settings at the last commit.
     """
 
     def __init__(self, state: TrainingState) -> None:
@@ -48,12 +48,13 @@ class AccelerateRules:
         if (kind := accelerator["distributed_type"].value) in SHARDING and not self._state.is_sharded:
             raise WrongAccelerateLoop(
                 f"Accelerate's {kind} replaces the parameters that build() has returned, so a fault would lose the "
-                "training: turn it off. Live state works with DDP, and with torch's fully_shard in build()"
+                "trained weights: turn it off. Live state works with DDP, and with torch's fully_shard in build()"
             )
         if not self.settings["GradientState"].get("sync_gradients", True):
             raise WrongAccelerateLoop(
-                f"step {step} ends while accelerator.accumulate() adds up gradients, which a fault would delete: take "
-                "batches in one step until accelerator.sync_gradients is true, and then call live.commit()"
+                f"step {step} ends while accelerator.accumulate() is accumulating gradients, which a fault would "
+                "delete: take batches in one step until accelerator.sync_gradients is true, and then call "
+                "live.commit()"
             )
         objects = self._state.objects.values()
         ranks = accelerator["num_processes"]
@@ -61,8 +62,8 @@ class AccelerateRules:
         if has_schedule and not self.is_ported and ranks > 1 and dist.get_rank() == 0:
             # No error, because the script may have divided the lengths of its schedule already.
             tell_user(
-                f"Accelerate steps a prepared schedule {ranks} times in each step, once for each rank, so the learning "
-                f"rates of this loop may differ from those without Seamark: {PORT}"
+                f"Accelerate steps a prepared LR scheduler {ranks} times in each step, once for each rank, so the "
+                f"learning rates of this loop may differ from those without Seamark: {PORT}"
             )
         self._optimizer_steps = self._state.optimizer_steps
         scalers = (thing for thing in objects if isinstance(thing, torch.amp.GradScaler))

@@ -1,4 +1,4 @@
-"""The script's code before a loop runs again after each fault. This module finds what that does to the training."""
+"""Checks how the code outside ``live.steps`` loops, which runs again after each failure, affects training."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from seamark._worker.notices import tell_user
 
 
 class IdleParameters:
-    """The parameters while no loop runs: after ``call.live``, and after the last step."""
+    """Detects parameter changes while no loop is running: after ``call.live``, and after the last step."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -22,7 +22,7 @@ class IdleParameters:
         self._types = [parameter.dtype for parameter in state.all_parameters()]
 
     def changed(self) -> dict[str, int]:
-        """The new checksums of those with other values. To convert a model's type again changes nothing."""
+        """Returns the new checksums of the changed parameters. Dtype conversions are safe to repeat and are ignored."""
         same_type = (
             parameter.dtype == before
             for parameter, before in zip(self._state.all_parameters(), self._types, strict=True)
@@ -49,12 +49,12 @@ class IdleParameters:
 
 
 class RepeatedSetup:
-    """A training that goes on at a later step, while the script's function has begun again.
+    """Warns about side effects of rerunning the wrapped function from the top while training resumes at a later step.
 
     Args:
-        state: the objects of the training.
+        state: the training state.
         step: the next step.
-        is_first_of_run: whether the job has found this step saved, and not committed a later one.
+        is_first_of_run: whether the job loaded this step from a checkpoint, and has not committed a later one.
         has_ended_step: whether the code after the last commit has run on all ranks.
     """
 
@@ -66,18 +66,18 @@ class RepeatedSetup:
         self._has_passed_a_loop = False
 
     def name_losses(self, until: int, loop: ForStatement, variables: Mapping[str, Any]) -> None:
-        """Tells the user what the function does not get back, as it comes to a loop that ends at this step."""
+        """Warns about skipped code and unrestored variables when the function reaches ``live.steps(until)``."""
         if self._step > until and not self._has_passed_a_loop:
             self._has_passed_a_loop = True
             tell_user(
-                f"the state is that of step {self._step}, later than the end of live.steps({until}): that loop makes "
-                "no step, and the code after it runs with the later weights"
+                f"the restored state is from step {self._step}, later than the end of live.steps({until}): that loop "
+                "is skipped, and the code after it runs with the later weights"
             )
         elif self._step == until and self.is_first_of_run:
-            tell_user(f"this run makes no step in live.steps({until}), because the saved training is that far already")
+            tell_user(f"live.steps({until}) is skipped, because the saved run has already reached that step")
         if self._step <= until and not self._has_ended_step and loop.has_code_after_commit:
             tell_user(
-                "after an interruption, the code behind live.commit() is not repeated, and may not have run in one "
-                "step. If it evaluates, saves or stops the training, move it to the begin of the step"
+                "after an interruption, the code after live.commit() is not repeated, and may not have run in one "
+                "step. If it evaluates, saves or stops training, move it to the start of the step"
             )
         name_what_begins_anew(loop, variables, self._state)

@@ -1,4 +1,4 @@
-"""Names the script's callbacks and attributes that collect something which no checkpoint has."""
+"""Warns about the script's callbacks and attributes that accumulate state which checkpoints omit."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from seamark._torch.modules import registered_names
 from seamark._worker.notices import tell_user
 
 SETUP = ("__init__", "setup", "configure_", "prepare_")
-"""The names of methods that run again when a training continues begin so."""
+"""The name prefixes of setup methods, which run again on resume."""
 
 
 def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) -> None:
-    """Call it when a training continues.
+    """Warns about callback and module state that the checkpoint did not save. Call it on resume.
 
     Args:
-        callbacks: those that save no state.
-        cure: how one saves it in this framework.
-        module: a model whose own attributes are not saved.
+        callbacks: the callbacks that don't save their state.
+        cure: advice on how to save such state in this framework.
+        module: a model whose plain attributes are not saved.
     """
     names = [
         type(callback).__name__
@@ -32,7 +32,8 @@ def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) 
     names += [f"{type(module).__name__}.{name}" for name in _assigned(module)]
     if names:
         tell_user(
-            f"the checkpoint has no state of {', '.join(names)}, so what the training has put there is lost: {cure}"
+            f"the checkpoint has no state of {', '.join(names)}, so any changes to them during training are lost on "
+            f"resume: {cure}"
         )
 
 
@@ -48,7 +49,10 @@ def _methods(thing: object) -> list[tuple[str, FunctionType]]:
 
 
 def _assigned(thing: object) -> list[str]:
-    """The attributes that its methods set in a training. Parameters, buffers and layers are saved anyway."""
+    """Returns the attributes that the methods of ``thing`` assign during training.
+
+    Parameters, buffers and submodules are excluded, because they are saved anyway.
+    """
     methods = (method for name, method in _methods(thing) if not name.startswith(SETUP))
     return sorted({name for method in methods for name in _set_on_self(method)} - registered_names(thing))
 
@@ -65,5 +69,5 @@ def _set_on_self(method: FunctionType) -> Iterator[str]:
 
 
 def _holds_objects(callback: object) -> bool:
-    """Whether it has something that it can change in place, such as a list or a copy of the model."""
+    """Whether ``callback`` holds a mutable object, such as a list or a copy of the model."""
     return any(isinstance(value, list | dict | set) or hasattr(value, "to") for value in vars(callback).values())

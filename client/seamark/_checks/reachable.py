@@ -15,7 +15,7 @@ import torch
 from seamark._worker.call import Call
 
 MOST_OBJECTS = 1_000
-"""The search ends after so many objects, the nearest first."""
+"""The number of objects after which the breadth-first search stops."""
 MOST_ITEMS = 50
 """The maximum number of items inspected in a list or dict, counted from its start."""
 
@@ -38,7 +38,10 @@ def reachable(roots: Iterable[object]) -> list[Any]:
 
 
 def shared_with(function: object, objects: Iterable[Any]) -> set[int]:
-    """The ids of those models, optimizers and containers among the objects that a function does not only return."""
+    """Returns the ids of the models, parameters, optimizers and containers in ``objects`` that ``function`` reaches.
+
+    The function refers to these objects, for example through its closure, rather than only returning them.
+    """
     found = reachable([function])
     known = {id(part) for thing in found for part in (thing, *_parameters_of(thing))}
     kinds = torch.nn.Module | torch.optim.Optimizer | dict | list

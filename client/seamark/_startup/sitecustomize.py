@@ -9,11 +9,11 @@ import sys
 
 
 class _TellAtTorch:
-    """Most programs never train, so a failure is only worth a line in one that imports torch."""
+    """An import hook that reports a failure to load Seamark only once torch loads, as most programs never train."""
 
     def __init__(self, error: Exception) -> None:
         self._text = (
-            f"seamark: {sys.executable} runs as without --auto-resume, because it can't import Seamark ({error}): "
+            f"seamark: {sys.executable} runs without --auto-resume, because it can't import Seamark ({error}): "
             "install Seamark for that Python\n"
         )
 
@@ -24,7 +24,7 @@ class _TellAtTorch:
 
 
 def _run_hidden_module() -> None:
-    """The user or the system may have a module of the same name, which Python would have imported instead."""
+    """Imports the user's or the system's ``sitecustomize`` module, which this module shadows."""
     own = sys.modules.pop(__name__)
     sys.path[:] = [path for path in sys.path if path != os.path.dirname(__file__)]
     try:

@@ -11,7 +11,7 @@
             accelerator.backward(loss(model, step))
             live.commit(optimizer.step, schedule.step, optimizer.zero_grad)
 
-The prepared optimizer and schedule do their own work, so the training is that of the script without Seamark.
+The prepared optimizer and LR scheduler work as usual, so the results match those of the script without Seamark.
 """
 
 from __future__ import annotations
@@ -31,14 +31,17 @@ SCALER = "accelerator.scaler"
 def live_state(
     accelerator: Any, call: CallWrapper, build: Callable[[], Mapping[str, Any]], directory: str = "", **options: Any
 ) -> Live:
-    """`CallWrapper.live` with the accelerator's GradScaler in the state, and with the models on its device.
+    """Calls `CallWrapper.live`, adding the accelerator's GradScaler to the state and moving models to its device.
 
     Args:
-        accelerator: an ``accelerate.Accelerator`` that was made in the wrapped function.
-        call: what the wrapped function received.
-        build: returns the objects with a state, by name. Prepare them after this call.
-        directory: for checkpoints. Empty: none are written.
-        options: ``every`` and ``seed`` of ``call.live``.
+        accelerator: an ``accelerate.Accelerator`` created inside the wrapped function.
+        call: the `CallWrapper` passed to the wrapped function.
+        build: returns the stateful objects by name. Pass them to ``accelerator.prepare`` after this call.
+        directory: the checkpoint directory. If empty, no checkpoints are written.
+        options: keyword arguments for ``call.live``, such as ``every`` and ``seed``.
+
+    Returns:
+        The `Live` object that holds the state.
     """
 
     def build_for_accelerator() -> Mapping[str, Any]:

@@ -1,7 +1,7 @@
-"""``seamark run --auto-resume``: attaches snapshots to the frameworks that a script imports, or to its own loops.
+"""``seamark run --auto-resume``: attaches snapshots to the frameworks that a script imports, or to its custom loops.
 
 A worker calls `install` before its script. This module imports neither torch nor a framework, because the script may
-set variables that these read when they are imported.
+set environment variables that they read when they are imported.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FRAMEWORKS = {
     "pytorch_lightning.trainer.trainer": "seamark.integrations._lightning.snapshots",
     "torchtitan.trainer": "seamark.integrations._torchtitan.loop",
 }
-"""By the module that has a framework's trainer, the module whose ``attach()`` has to follow its import."""
+"""Maps each framework's trainer module to the adapter module whose ``attach()`` runs after it is imported."""
 
 
 def is_on() -> bool:
@@ -39,13 +39,13 @@ def is_on() -> bool:
 
 
 def install() -> None:
-    """Call it once, before the script."""
+    """Seeds the RNGs and installs the auto-resume hooks. Call it once, before the script runs."""
     seed_as_at_first(os.environ.get("RANK"))
     install_hooks()
 
 
 def install_hooks() -> None:
-    """The part of that which does not depend on the rank."""
+    """Installs the auto-resume hooks. This is the part of `install` that does not depend on the rank."""
     # The script knows nothing of Seamark, so its own logs must not get these lines, or keep them from the terminal.
     logging.getLogger("seamark").propagate = False
     for trainer, own in FRAMEWORKS.items():

@@ -5,7 +5,7 @@
     trainer = Trainer(max_epochs=10, devices=2, strategy="ddp", callbacks=[AutoResume()])
 
 ``seamark run --auto-resume`` does the same for an unchanged script. `fit` is for a function in ``seamark.Wrapper``: it
-takes the same snapshots, but seeds each batch, and the disk has Lightning's own checkpoints.
+takes the same snapshots, but seeds each batch, and saves Lightning's own checkpoints.
 """
 
 from __future__ import annotations
@@ -58,15 +58,15 @@ from seamark.integrations._trainer_checkpoints.first_checkpoint import check_fir
 from seamark.integrations._trainer_checkpoints.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 
 KEEP = 2
-"""The newest checkpoints that are kept."""
+"""The number of most recent checkpoints to keep."""
 LOADING = 2**40
-"""Added to the number of a batch for the random numbers with which it is loaded."""
+"""The offset added to a batch's number to derive the RNG seed for loading that batch."""
 OWN = "seamark"
-"""The key of what `fit` adds to its own checkpoints."""
+"""The key under which `fit` stores Seamark's data in its checkpoints."""
 UNSAVED_CURE = "give a callback state_dict and load_state_dict, and a module on_save_checkpoint and on_load_checkpoint"
 
 _torch_seeds: dict[str, int] = {}
-"""By training: torch's seed when it first began. After a restart, torch has that of the last batch."""
+"""torch's seed at the first start of each run. After an in-process restart, torch has the last batch's seed."""
 
 
 class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be installed
@@ -87,7 +87,10 @@ class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be install
 
 @cache
 def _with_base(kind: type, base: type) -> Any:
-    """If both of Lightning's packages are installed, a trainer takes only the callbacks of its own."""
+    """Returns a subclass of both ``kind`` and ``base``.
+
+    If both Lightning packages are installed, a trainer accepts only callbacks from its own package.
+    """
     return type(kind.__name__, (kind, base), {})
 
 
@@ -101,25 +104,25 @@ def fit(
     seed: int | None = None,
     **options: Any,
 ) -> None:
-    """Train from the newest snapshot, or checkpoint in ``directory``, or from the start if there is none.
+    """Runs ``trainer.fit``, resuming from the latest snapshot or the latest checkpoint in ``directory``, if any.
 
     Args:
-        trainer: made in the wrapped function.
-        call: what the wrapped function received.
+        trainer: a ``Trainer`` created inside the wrapped function.
+        call: the `CallWrapper` passed to the wrapped function.
         model: the module to train.
-        data: what ``trainer.fit`` takes after the module, such as a loader. After a fault, the earlier batches of the
-            epoch are loaded again and left out. A loader with ``state_dict`` that does not shuffle with a generator
-            continues from its state instead.
-        directory: for checkpoints, on storage that all hosts reach. By default ``seamark-checkpoints`` in the trainer's
-            ``default_root_dir``. Each further training of the job that names it gets a directory inside it.
-        every: the steps of the optimizer between two checkpoints.
-        seed: each batch sets the random numbers from this seed, its number and the rank, so that a repeated step gives
-            the same result. By default it is the script's own, or 0.
-        options: further arguments of ``trainer.fit``. The training begins with its ``ckpt_path`` if ``directory`` has
-            no checkpoint.
+        data: the positional arguments of ``trainer.fit`` after the module, such as a data loader. On resume, the
+            epoch's completed batches are loaded again and discarded. A loader that has a ``state_dict`` and does not
+            shuffle with a generator resumes from its state instead.
+        directory: the checkpoint directory, on storage shared by all hosts. Defaults to ``seamark-checkpoints`` in the
+            trainer's ``default_root_dir``. Later runs of the same job that use this directory each get a subdirectory.
+        every: the number of optimizer steps between checkpoints.
+        seed: the RNGs are reseeded for each batch from this seed, the batch number and the rank, so that a repeated
+            step gives the same result. Defaults to the seed that the script has set, or 0.
+        options: keyword arguments for ``trainer.fit``. Training starts from ``ckpt_path`` if ``directory`` has no
+            checkpoint.
 
     Raises:
-        ValueError: ``every`` is below 1, or ``directory`` has a training that did not begin with ``ckpt_path``.
+        ValueError: ``every`` is less than 1, or ``directory`` holds a run that did not start from ``ckpt_path``.
     """
     if every < 1:
         raise ValueError(f"every must be 1 or more, not {every}")
@@ -176,7 +179,10 @@ def _saves_state(thing: object, base: type) -> bool:
 
 
 def _with_work_at_epoch_start(trainer: Trainer, model: LightningModule) -> list[str]:
-    """The classes of the module and the callbacks that have this hook, except those that only show or log something."""
+    """Returns the class names of the module and callbacks that override ``on_train_epoch_start``.
+
+    Progress bars and monitors are excluded.
+    """
     idle = Callback.on_train_epoch_start, LightningModule.on_train_epoch_start, SeamarkCallback.on_train_epoch_start
     kinds = (type(owner) for owner in (model, *trainer.callbacks) if owner is not trainer.progress_bar_callback)
     return [kind.__name__ for kind in kinds if kind.on_train_epoch_start not in idle and "Monitor" not in kind.__name__]
@@ -192,11 +198,11 @@ def _own_seed(training: str) -> int:
 
 
 class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be installed
-    """Reports each batch, and saves checkpoints, also when a host goes away. `fit` adds it to the trainer.
+    """Reports progress and saves checkpoints, periodically and before a host leaves. `fit` adds it to the trainer.
 
-    Lightning's loop has two halves: ``advance`` trains on a batch, and ``on_advance_end`` validates and steps the
-    schedules that depend on a metric. A checkpoint is written between them, where no hook is. A training that continues
-    from it begins with the second half, so no validation and no end of an epoch is left out.
+    Lightning's loop has two halves: ``advance`` trains on a batch, and ``on_advance_end`` validates and steps the LR
+    schedulers that depend on a metric. Checkpoints are written between the two, where Lightning has no hook. A resumed
+    run starts with the second half, so it skips no validation and no end of an epoch.
     """
 
     def __init__(
@@ -216,17 +222,17 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._given_seed = seed
         self._seed = own_seed if seed is None else seed
         self._continues = continues
-        """Whether the checkpoint that the trainer loads is one of this training."""
+        """Whether the checkpoint that the trainer loads was written by this run."""
         self._loaded: Mapping[str, Any] = {}
-        """What it has under the key `OWN`, until the training has begun."""
+        """Seamark's data from the loaded checkpoint, stored under the key `OWN`. Cleared when training starts."""
         self._own: dict[str, Any] = {}
         """Seamark's data for the checkpoint being written, stored under the key `OWN`."""
         self._placeless: list[Any] = []
         """The ModelCheckpoints for which the script has named no directory."""
         self._batches = 0
-        """The batches that this rank has trained on, in all epochs."""
+        """The number of batches that this rank has trained on, across all epochs."""
         self._step = 0
-        """The steps of the optimizer."""
+        """The number of completed optimizer steps."""
         self._saved = 0
         """The step of the last checkpoint."""
         self._first_epoch = 0
@@ -234,17 +240,17 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._loaders: list[Mapping[str, Any]] = []
         """The states of the loaders in the checkpoint from which the training continues."""
         self._as_seeded = b""
-        """The generators at the begin of the first batch."""
+        """The serialized RNG state at the start of the first batch."""
         self._fetcher: Any = None
         """Lightning's initial data fetcher, which held the loaders when training started."""
         self._is_shuffled = False
-        """Whether a loader shuffles with a generator: then its state does not lead back to the same order."""
+        """Whether a loader shuffles with a generator, in which case its state dict does not restore the order."""
         self._first_seed = self._seed
         self._hooks = ExitStack()
 
     @contextmanager
     def attached(self, trainer: Trainer) -> Iterator[None]:
-        """In this block the callback is part of the trainer, which the script may use for another training later."""
+        """Adds this callback to the trainer only while the context is active, as the script may reuse the trainer."""
         self._placeless = [
             callback for callback in trainer.checkpoint_callbacks if getattr(callback, "dirpath", "") is None
         ]
@@ -256,18 +262,18 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             self._hooks.close()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Called before the checkpoint is loaded."""
+        """Installs the hooks in Lightning's fit loop, before the checkpoint is loaded."""
         fit_loop, hooks = trainer.fit_loop, self._hooks
         hooks.close()
         hooks.enter_context(wrapped(fit_loop, run=partial(self._run_loop, trainer)))
         hooks.enter_context(wrapped(fit_loop.epoch_loop, on_advance_end=partial(self._after_batch, trainer)))
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Called with each checkpoint, also with those of the script."""
+        """Adds Seamark's data to the checkpoints that this callback writes. The script's own are left unchanged."""
         checkpoint.update(self._own)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: Mapping[str, Any]) -> None:
-        """Called with the whole checkpoint, before the callbacks get their states."""
+        """Reads the loader states and Seamark's data from a checkpoint, before the callbacks are restored."""
         self._loaders = states_in(checkpoint)
         self._loaded = checkpoint.get(OWN, {})
         if not self._continues:
@@ -281,7 +287,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             callback.dirpath = checkpoint["callbacks"].get(callback.state_key, {}).get("dirpath", callback.dirpath)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Called before the trainer asks for its data, which the script may split at random."""
+        """Seeds the RNGs before the trainer requests its data, which the script may split at random."""
         self._set_random_numbers(trainer, -1)
 
     def _set_random_numbers(self, trainer: Trainer, number: int) -> None:
@@ -294,7 +300,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             run()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Called before the first batch, also when the training continues."""
+        """Sets up the counters and the data position before the first batch, both in a new run and on resume."""
         self._step = self._saved = trainer.global_step
         # Lightning's handler communicates, on this rank alone and between any two lines of the training.
         take_sigterm_back()
@@ -303,8 +309,8 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._first_epoch = trainer.current_epoch
         if in_epoch and trainer.is_global_zero and (names := _with_work_at_epoch_start(trainer, pl_module)):
             tell_user(
-                "the training continues within an epoch, and Lightning does not call on_train_epoch_start of "
-                f"{', '.join(names)} again for it. If that changes the training, the result may differ"
+                "training resumes in the middle of an epoch, and Lightning does not call on_train_epoch_start of "
+                f"{', '.join(names)} again for that epoch. If the hook affects training, the result may differ"
             )
         self._begin_epoch(trainer)
         iter(fetcher_of(trainer))
@@ -320,17 +326,20 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         return self._seed == self._first_seed
 
     def position(self, trainer: Trainer) -> Any:
-        """What a snapshot needs of this callback. Such a snapshot is only in the job's own memory."""
+        """Returns the last checkpoint's step and the pickled loader states, for a snapshot.
+
+        Such snapshots exist only in the job's own memory.
+        """
         return self._saved, pickle.dumps([] if self._is_shuffled else states_of_loaders(trainer))
 
     def go_to(self, trainer: Trainer, position: Any, taken: int) -> None:
-        """Continues from a snapshot, when the trainer has begun its epoch again."""
+        """Restores the data position from a snapshot, after the trainer has restarted the epoch."""
         self._saved, states = position
         self._step, (self._batches, _) = trainer.global_step, trained_batches(trainer)
         self._leave_out(trainer, taken, pickle.loads(states))
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Called at the begin of an epoch, but not when the training continues within one."""
+        """Seeds the sample order of a new epoch. Lightning does not call this hook when it resumes mid-epoch."""
         if trainer.current_epoch != self._first_epoch:
             self._begin_epoch(trainer)
         elif fetcher_of(trainer) is not self._fetcher:
@@ -338,17 +347,17 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             iter(fetcher_of(trainer))
 
     def _begin_epoch(self, trainer: Trainer) -> None:
-        """Called before the loaders begin, which take the seeds of their workers, and an order, from random numbers."""
+        """Seeds the RNGs and samplers for the epoch, before the loaders draw their worker seeds and sample order."""
         # Batches have positive numbers.
         self._set_random_numbers(trainer, -1 - trainer.current_epoch)
         self._is_shuffled = set_order(trainer, self._seed)
 
     def _before_loading(self, trainer: Trainer, batch: int) -> None:
-        """Called before this process loads a batch, except the first one of an epoch."""
+        """Seeds the RNGs before this process loads a batch, except the first batch of an epoch."""
         self._set_random_numbers(trainer, LOADING + batch)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        """Called before each batch."""
+        """Seeds the RNGs for the batch."""
         self._set_random_numbers(trainer, self._batches)
         if self._batches == 0 and trainer.is_global_zero and self._given_seed is None:
             self._as_seeded = to_bytes(get_random_numbers())
@@ -356,11 +365,11 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Called after each batch."""
+        """Counts the batch and reports progress. After the first batch, warns if reseeding affects the results."""
         if self._as_seeded and (has_random_order(trainer) or self._as_seeded != to_bytes(get_random_numbers())):
             tell_user(
-                "the random numbers of each batch come from the script's seed, the batch and the rank, so they are not "
-                "those of trainer.fit() without Seamark"
+                "the RNGs are reseeded for each batch from the script's seed, the batch and the rank, so random "
+                "results differ from those of trainer.fit() without Seamark"
             )
         self._as_seeded = b""
         self._batches += 1
@@ -376,7 +385,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         on_advance_end(fetcher)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Called after a validation, whose random numbers must not count: a checkpoint may be from after it."""
+        """Reseeds the RNGs after validation, as a run that resumes from a later checkpoint would miss its draws."""
         self._before_loading(trainer, self._batches)
 
     def _save(self, trainer: Trainer) -> None:
@@ -398,7 +407,10 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
 
 
 def _write_is_no_hang(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    """Exempts only the strategy's write from the limits for hangs: the script's hooks before it may really hang."""
+    """Runs the strategy's checkpoint write exempt from hang timeouts.
+
+    The script's hooks before the write are not exempt, because they may really hang.
+    """
     gpu.synchronize()
     with writing():
         save(*args, **kwargs)

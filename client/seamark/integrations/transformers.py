@@ -5,7 +5,7 @@
     trainer = Trainer(model, arguments, train_dataset=data, callbacks=[AutoResume()])
 
 ``seamark run --auto-resume`` does the same for an unchanged script. `train` is for a function in ``seamark.Wrapper``:
-it takes the same snapshots, but the disk has only the trainer's own checkpoints.
+it takes the same snapshots, but saves only the trainer's own checkpoints.
 """
 
 from __future__ import annotations
@@ -34,30 +34,34 @@ from seamark.integrations._transformers.loop import AutoResume as AutoResume
 from seamark.integrations._transformers.loop import TrainerLoop, load_weights, why_not
 
 ENDED = "ended.txt"
-"""Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""
+"""The file that names the final step's checkpoint, until the next job starts.
+
+It is needed because a callback may have stopped training early.
+"""
 UNSAVED_CURE = "make the callback an ExportableState, or save its tensors in on_save and load them in on_train_begin"
 
 
 def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
-    """Train from the newest snapshot or checkpoint in the trainer's ``output_dir``, or from the start if there is none.
+    """Runs ``trainer.train``, resuming from the latest snapshot or the latest checkpoint in ``output_dir``, if any.
 
-    Each further training of the job with the same ``output_dir`` has its checkpoints in a directory inside it.
+    Later runs of the same job that use the same ``output_dir`` each save their checkpoints in a subdirectory.
 
     Args:
-        trainer: made in the wrapped function, with the strategy and the interval of its checkpoints.
-        call: what the wrapped function received.
-        options: further arguments of ``trainer.train``. The training begins with its ``resume_from_checkpoint`` if
+        trainer: a ``Trainer`` created inside the wrapped function. Its arguments set the checkpoint strategy and
+            interval.
+        call: the `CallWrapper` passed to the wrapped function.
+        options: keyword arguments for ``trainer.train``. Training starts from ``resume_from_checkpoint`` if
             ``output_dir`` has no checkpoint.
 
     Returns:
-        What ``trainer.train`` returns. If the training had ended before a fault, there are no metrics.
+        The result of ``trainer.train``. It has no metrics if training had already finished before a failure.
 
     Raises:
-        ValueError: checkpoints have no optimizer (``save_only_model``), or ``output_dir`` has a training that did not
-            begin with ``resume_from_checkpoint``.
+        ValueError: ``save_only_model`` is set, so checkpoints lack the optimizer state, or ``output_dir`` holds a run
+            that did not start from ``resume_from_checkpoint``.
     """
     if trainer.args.save_only_model:
-        raise ValueError("save_only_model=True: a training can't continue without its optimizer. Set it to False")
+        raise ValueError("save_only_model=True: a run can't resume without its optimizer state. Set it to False")
     training, named = next_training(call), trainer.args.output_dir
     directory = _as_on_rank_0(directory_of(training, call, Path(named)) if trainer.is_world_process_zero() else None)
     if directory != Path(named):
@@ -85,7 +89,7 @@ def _as_on_rank_0(value: Any) -> Any:
 
 
 def _newest_before(directory: Path) -> str | None:
-    """The newest checkpoint of the trainings that have had the same ``output_dir`` before this one."""
+    """Returns the newest checkpoint of the earlier runs that used the same ``output_dir``, or None."""
     number = int(directory.name.rpartition("-")[2])
     earlier = [*(directory.with_name(f"training-{index}") for index in range(number - 1, 1, -1)), directory.parent]
     return next((str(found) for found in map(newest_of_trainer, earlier) if found), None)
@@ -114,7 +118,7 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
         if trainer.is_world_process_zero():
             tell_of_continuing(state.global_step, newest)
-            tell_user("in a training that continues, the trainer's train_loss leaves out the steps before")
+            tell_user("in a resumed run, the trainer's train_loss leaves out the steps before the resume")
             callbacks = trainer.callback_handler.callbacks
             name_unsaved((callback for callback in callbacks if not hasattr(callback, "from_state")), UNSAVED_CURE)
         _restore_callbacks(trainer, state)
@@ -126,7 +130,7 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
 
 
 def _restore_callbacks(trainer: Trainer, state: TrainerState) -> None:
-    """Give callbacks their saved states, such as the patience that is used up. The trainer does so only on request."""
+    """Restores callback states, such as the early stopping counter. The trainer does so only on request."""
     for name, saved in (getattr(state, "stateful_callbacks", None) or {}).items():
         callbacks = [candidate for candidate in trainer.callback_handler.callbacks if type(candidate).__name__ == name]
         for callback, entry in zip(callbacks, saved if isinstance(saved, list) else [saved], strict=False):
@@ -147,7 +151,7 @@ def _ended_at(directory: Path) -> str:
 
 
 def _load_trained(trainer: Trainer, state: TrainerState, newest: Path) -> TrainOutput:
-    """Do what is left of a training whose last checkpoint is complete. ``trainer.train`` might add a step."""
+    """Loads the result of a finished run from its checkpoint, as ``trainer.train`` might run an extra step."""
     state.is_local_process_zero = trainer.is_local_process_zero()
     state.is_world_process_zero = trainer.is_world_process_zero()
     trainer.state = state
@@ -163,7 +167,7 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
         self._call, self._run = call, TrainingRun(call, schedule=None)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Called after each step of the optimizer."""
+        """Reports progress after each optimizer step, and requests a checkpoint if the job needs one."""
         self._call.ping()
         # A training that continued from there would leave out the evaluation at the end of this epoch.
         is_before_evaluation = args.eval_strategy == "epoch" and float(state.epoch).is_integer()
@@ -171,15 +175,15 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
             control.should_save = True
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Called before the evaluation of an epoch."""
+        """Requests a checkpoint if the job is stopping. Called before the epoch's evaluation."""
         control.should_save = control.should_save or self._run.stops
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Called on each rank when it has written its part of a checkpoint."""
+        """Reports the checkpoint, and exits if asked to stop. Called on each rank after it has written its part."""
         self._run.after_save(state.global_step, Path(args.output_dir))
         self._run.stop_if_asked(state.global_step)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Called after the last step."""
+        """Records that training has finished, by writing the final checkpoint's name to `ENDED`."""
         if state.is_world_process_zero:
             Path(args.output_dir, ENDED).write_text(f"checkpoint-{state.global_step}")

@@ -1,4 +1,4 @@
-"""A state that was found in memory or on the disk, until the script comes to the loop that it belongs to."""
+"""Holds a restored snapshot or checkpoint until the script reaches the loop in which it was saved."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ log = logging.getLogger("seamark.track")
 
 
 class PendingState:
-    """All ranks make it, and call its methods, together.
+    """A saved state that has been found but not loaded yet. All ranks must construct it and call its methods together.
 
     Attributes:
-        saved: Seamark's own entries in it.
-        place: where the state was saved. One of ``call.live`` is taken for one of the first loop.
+        saved: Seamark's metadata in the state.
+        place: the loop position at which the state was saved. A state from ``call.live`` is assigned to the first loop.
 
     Raises:
         RestartAbort: the state does not fit the objects.
@@ -53,16 +53,19 @@ class PendingState:
             log.warning("step %d: continued from %s", self._step, self._where)
 
     def pass_loop(self) -> None:
-        """A loop makes no step, because it was over when the state was saved. The code after it gets the weights."""
+        """Loads the saved weights for the code after a loop that is skipped because it had already finished."""
         self.go_back_to(None)
         if own_rank() == 0:
             tell_user(
-                "the training goes on in a later loop. The earlier ones make no step, and the code after them runs "
-                "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
+                "the training resumes in a later loop. The earlier loops are skipped, and the code after them runs "
+                "again with the restored, later weights. For epochs, write: for epoch in state.epochs(N)"
             )
 
     def go_back_to(self, moment: Mapping[str, Any] | None) -> None:
-        """Prepares code that runs again before the loop goes on. It gets the later weights, and this moment."""
+        """Prepares for code that runs again before the loop resumes.
+
+        Loads the snapshot's weights, and rewinds the state's small values to ``moment``, if given.
+        """
         if not self._has_weights:
             self._has_weights = True
             self._objects.preview(self._state)
@@ -80,17 +83,17 @@ class PendingState:
             self._objects.variables.go_back(small, self._state)
 
     def go_back_to_start(self) -> None:
-        """Prepares the first iteration of the outermost loop, for which no moment is saved."""
+        """Rewinds the variables for the outermost loop's first iteration, for which no ``moment`` is saved."""
         if self._objects.variables and self.saved["generators"][:2] == (own_rank(), world_size()):
             self._objects.variables.go_back_to_start(self._state)
 
     def preview_variables(self) -> None:
-        """Gives the variables their saved values, without any agreement with other ranks."""
+        """Restores the script's variables, without communicating with other ranks."""
         if self._objects.variables:
             self._objects.variables.preview(self._state)
 
     def go_to_batch(self, epoch: Epoch[Batch], call: str) -> list[Batch]:
-        """Brings a loader to its position. Returns the batch of the interrupted step, if it has to come again."""
+        """Fast-forwards a loader. Returns a list with the interrupted step's batch, if it must be yielded again."""
         position = self.position_in(epoch.loader, call)
         return epoch.go_before_last(position, on_all_ranks) if position else []
 
@@ -100,12 +103,15 @@ class PendingState:
         return unpacked_position(packed, loader, repeats=1, call=call) if packed else None
 
     def load(self, loaders: Sequence[Batches[Any]] = ()) -> None:
-        """Gives the objects, the loaders of ``state.data`` and the generators their states."""
+        """Restores the tracked objects, the positions of the ``state.data`` loaders, and the RNG state."""
         # call.live() saves the positions of all ranks.
         _, by_rank = self.saved.get("positions") or (0, [[]])
         saved = self.saved.get("own_positions") or by_rank[own_rank() % len(by_rank)]
         if len(saved) < len(loaders):
-            tell_user(f"the state of step {self._step} has no position in a loader of state.data(): it starts again")
+            tell_user(
+                f"the state of step {self._step} has no position for a loader of state.data(), so that loader starts "
+                "from its first batch"
+            )
         for batches, position in zip(loaders, saved, strict=False):
             batches.go_to(unpacked_position(position, batches.loader, repeats=0, call="state.data()"), on_all_ranks)
         self._objects.load(self._state, self._where)
@@ -119,7 +125,7 @@ class PendingState:
             put_back_random_numbers(generators)
         if ranks != world_size() and own_rank() == 0:
             tell_user(
-                f"the state of {ranks} ranks is divided among {world_size()} now, so from step {self._step} on the "
+                f"the state of {ranks} ranks is resharded across {world_size()} now, so from step {self._step} on the "
                 "result differs from that of an undisturbed run"
             )
 

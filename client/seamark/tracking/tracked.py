@@ -145,7 +145,7 @@ class Tracked:
         run.open(directory, "track()")
         found = run.restore(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
         self._pending = found and PendingState(found, self._objects, run)
-        """The state that the script has not come to yet."""
+        """The saved state, until the script reaches the loop in which it is loaded."""
         self.batch_index = 0
         self._is_in_epochs = False
 
@@ -234,7 +234,10 @@ class Tracked:
                 self._end_loop(saves=saves, is_outer=is_outer)
 
     def _begin_inner_loop(self, loader: object, saved: PendingState | None) -> None:
-        """The loader may be made from what the epoch's code has computed, which now had the later weights."""
+        """Saves or restores the state's small values at the start of an `epoch` loop.
+
+        The loader may depend on values that the epoch's code computed, and on resume that code ran with later weights.
+        """
         assert self._objects.variables is not None
         with self._objects.variables.with_object("the loader", loader):
             if saved and (entry := (saved.saved.get("begin_of_the_epoch") or {}).get("entry")):
@@ -245,8 +248,8 @@ class Tracked:
     def _name_end(self, length: str) -> None:
         if own_rank() == 0 and self._call.restarts == 0:
             tell_user(
-                f"the loop makes no step, because the training in {self._run.training.directory} has made {length} "
-                "already. To start again, remove that directory or name another one"
+                f"the run in {self._run.training.directory} is already complete ({length}), so the loop is skipped. "
+                "To start again, remove that directory or name another one"
             )
 
     def _epochs(self, count: int, site: Site) -> Iterator[int]:
@@ -300,7 +303,7 @@ class Tracked:
 
     @contextlib.contextmanager
     def _running(self, *, is_outer: bool) -> Iterator[None]:
-        """Around a loop."""
+        """Tracks the state and the loop position while a loop runs, and cleans up when it exits."""
         self._run.count_step(self._objects)
         place = self._position.place
         self._position.place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
@@ -320,7 +323,7 @@ class Tracked:
                     self._run.leave()
 
     def _close_epoch(self) -> None:
-        """So the workers of its loader end, as they would without Seamark."""
+        """Closes the current epoch's iterator, so that the loader's workers exit as they would without Seamark."""
         if epoch := self._position.epoch:
             self._position.epoch = None
             epoch.close()
@@ -341,7 +344,7 @@ class Tracked:
             raise TypeError(f"seamark.track() can't save {problem}")
 
     def _load(self, site: Site, *, has_counted: bool) -> None:
-        """Gives the objects the state that was found, if they don't have it yet."""
+        """Loads the pending saved state into the tracked objects, if there is one."""
         pending, self._pending = self._pending, None
         if pending:
             pending.load(self._position.loaders)

@@ -1,4 +1,4 @@
-"""Lines up the steps of two runs, and finds the first object that differs. Pure rules."""
+"""Pure functions that align the steps of two runs and find the first object that differs."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import NamedTuple
 from seamark.verifying.records import Kill, Step, Trace, ValueDigest, Values
 
 FEWEST_STEPS = 10
-"""Three kills need them, with a step between each two."""
+"""The minimum number of steps to verify: enough for three kills, with a step between consecutive kills."""
 LEAST_MARGIN, MOST_MARGIN = 5.0, 100.0
-"""A run with kills may differ so many times as much as two runs without."""
+"""The bounds on the factor by which a run with kills may deviate more than two uninterrupted runs do."""
 
 
 class Pair(NamedTuple):
-    """One object in two runs.
+    """The digests of the same object in the reference run and in the compared run.
 
     Attributes:
-        step: of the second run; None for the contents of a file.
-        is_restored: this is the state with which the rank went on after a kill.
+        step: the step in the compared run, or None for the contents of a file.
+        is_restored: whether this is the state from which the rank resumed after a kill.
     """
 
     name: str
@@ -36,19 +36,19 @@ class Pair(NamedTuple):
 
     @property
     def gap(self) -> float:
-        """The absolute difference. Near zero, the distance of a number says little about its noise."""
+        """The absolute difference between the digests. Near zero, the relative distance is a poor measure of noise."""
         if self.expected and self.found and len(self.expected.sums) == len(self.found.sums):
             return math.dist(self.expected.sums, self.found.sums)
         return math.inf
 
 
 class Tolerance(NamedTuple):
-    """How far an object may be from that of the first run.
+    """How much an object may differ from its value in the reference run.
 
     Attributes:
-        gaps: by name, for the tensors that vary without kills.
-        of_tensors: a distance for all tensors, since one may be equal in two runs by chance.
-        unchecked: objects that vary so much that they may be anything, such as a time.
+        gaps: the allowed absolute difference, by name, for tensors that vary even without kills.
+        of_tensors: the allowed relative distance for all tensors, since a noisy tensor may match in two runs by chance.
+        unchecked: the names of objects that vary too much to compare, such as timings.
     """
 
     gaps: Mapping[str, float] = {}
@@ -63,9 +63,10 @@ class Tolerance(NamedTuple):
 
 
 def plan_kills(steps: int, ranks: int) -> list[Kill]:
-    """Kills in the second half of so many steps, when the script has had time to save.
+    """Plans the kills for a run of ``steps`` steps, in its second half so that the script has had time to save.
 
-    A kill before the backward pass finds what a repeated step does twice. One at the update finds what is left out.
+    A kill before the backward pass reveals work that a repeated step does twice. A kill at the update reveals work that
+    is skipped.
     """
     first = steps * 55 // 100
     second = max(first + 2, steps * 68 // 100)
@@ -75,7 +76,7 @@ def plan_kills(steps: int, ranks: int) -> list[Kill]:
 
 
 def distance(value: ValueDigest | None, other: ValueDigest | None) -> float:
-    """0 for equal bits, else the difference in relation to the size: 1 or more if they have nothing in common."""
+    """Returns the relative difference of two digests: 0 if bitwise identical, and 1 or more if unrelated."""
     if value is None or other is None:
         return float(value is not other)
     if value.exact == other.exact:
@@ -87,9 +88,10 @@ def distance(value: ValueDigest | None, other: ValueDigest | None) -> float:
 
 
 def locate(state: Values, reference: Sequence[Step], expected: int) -> int:
-    """The number of the step that begins with this state, or with the nearest one.
+    """Returns the number of the reference step whose initial state is closest to ``state``.
 
-    The parameters decide. Trainings of a sweep may begin with the same ones: then the other objects do.
+    Parameters are compared first. The other objects break ties, because the runs of a sweep may start from the same
+    parameters.
     """
 
     def remoteness(step: Step) -> tuple[float, float, int]:
@@ -124,7 +126,7 @@ def pairs(reference: Trace, run: Trace) -> Iterator[Pair]:
 
 
 def differences(reference: Trace, run: Trace, tolerance: Tolerance) -> list[Pair]:
-    """For each object that is further from the reference than the tolerance allows, its first time. Earliest first."""
+    """Returns the first out-of-tolerance `Pair` of each object, earliest first."""
 
     def time(pair: Pair) -> tuple[float, ...]:
         return (pair.step.kills, pair.step.number, not pair.is_restored) if pair.step else (math.inf,)
@@ -136,7 +138,7 @@ def differences(reference: Trace, run: Trace, tolerance: Tolerance) -> list[Pair
 
 
 def tolerance_of(reference: Trace, second: Trace) -> Tolerance:
-    """The tolerance for a script whose two runs without kills are these."""
+    """Derives the tolerance from the differences between two uninterrupted runs of a script."""
     varying: dict[str, list[Pair]] = {}
     for pair in pairs(reference, second):
         if pair.distance:
@@ -156,7 +158,7 @@ def tolerance_of(reference: Trace, second: Trace) -> Tolerance:
 
 
 def typical_step(reference: Trace) -> float:
-    """How far one step moves a parameter. A wider tolerance would hide a lost step."""
+    """Returns the median relative change of a parameter in one step. A wider tolerance would hide a lost step."""
     moves = (
         distance(step.before.get(name), value)
         for steps in reference.ranks.values()
@@ -168,10 +170,10 @@ def typical_step(reference: Trace) -> float:
 
 
 def resumed_at(run: Trace, kills: int) -> int | None:
-    """The earliest step with which a rank went on after so many kills; None if none made another step."""
+    """Returns the earliest step at which a rank resumed after ``kills`` kills, or None if none ran another step."""
     return min((step.number for steps in run.ranks.values() for step in steps if step.kills == kills), default=None)
 
 
 def lengths(run: Trace) -> dict[int, int]:
-    """By rank, the steps of its training. Repeated ones count once."""
+    """Returns the number of training steps of each rank. Repeated steps count once."""
     return {rank: steps[-1].number + 1 for rank, steps in run.ranks.items() if steps}

@@ -14,7 +14,7 @@ from seamark._torch.tensors import is_sharded, shard_of
 from seamark.verifying.records import Kind, ValueDigest, Values
 
 PARTS = 16
-"""The number of sums of a tensor."""
+"""The maximum number of chunks of a tensor whose sums are stored in its digest."""
 
 
 def digests_of(kind: Kind, name: str, state: object) -> Values:

@@ -1,4 +1,4 @@
-"""Keeps a script from changing the user's files, and from continuing the user's checkpoints.
+"""Prevents a verified script from modifying the user's files or resuming from the user's checkpoints.
 
 A run sees these files through links. Python tells an audit hook of each write before it happens, so the path can be
 named. Writes of compiled code and of other programs are refused by the kernel (Landlock).
@@ -45,21 +45,24 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class FileGuard:
-    """Stops the run before the script touches what is not the run's own."""
+    """Stops a verification run before the script writes to, or resumes from, a file outside that run."""
 
     def __init__(self, plan: ProbePlan, files: RunFiles) -> None:
         self._plan = plan
         self._files = files
         self._last_read = ""
-        """The latest file that may be a checkpoint."""
+        """The most recently read file that may be a checkpoint."""
 
     def restrict_writes(self) -> None:
-        """Call it before any thread starts: Landlock holds for the calling thread, later ones, and child processes."""
+        """Makes the kernel reject writes outside the allowed directories, if Landlock is available.
+
+        Call it before any thread starts: Landlock holds for the calling thread, later ones, and child processes.
+        """
         if has_landlock():
             _restrict_writes([self._plan.work, *self._plan.writable, *SYSTEM])
 
     def install(self) -> None:
-        """Checks the writes of this process."""
+        """Installs an audit hook that checks this process's file writes."""
         sys.dont_write_bytecode = True
         os.environ.pop(source_files.LOG, None)
         sys.addaudithook(self._audit)
@@ -79,7 +82,7 @@ class FileGuard:
                     self.before_write(path)
 
     def before_write(self, path: Any) -> None:
-        """Raises a PermissionError, and stops the run, if the path leads to a place of the user."""
+        """Raises PermissionError and stops the run if ``path`` is outside the run's writable directories."""
         if not self._is_own(os.fsdecode(path)):
             self._refuse("write", absolute(os.fsdecode(path)))
 
@@ -104,7 +107,7 @@ class FileGuard:
         # Compilers such as numba look for another place by themselves.
         if "__pycache__" not in path:
             self._files.stop(Stop(why, path))
-        raise PermissionError(errno.EACCES, "seamark verify leaves your files alone", path)
+        raise PermissionError(errno.EACCES, "seamark verify blocks changes to your files", path)
 
 
 def is_within(path: str | Path, places: Iterable[str | Path]) -> bool:

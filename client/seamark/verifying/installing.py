@@ -1,7 +1,7 @@
-"""Puts the guard and the probe into a process.
+"""Installs the `FileGuard` and the `Probe` of ``seamark verify`` in a process.
 
-The probe needs torch, but must not import it before the script does: variables that the script sets first would have no
-effect.
+The probe needs torch, but must not import it before the script does. Otherwise, environment variables that the script
+sets before its import would have no effect.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def install(files: RunFiles) -> Callable[[], None]:
-    """Returns the function to call when the script has ended without an error."""
+    """Installs the guard and the probe. Returns a function to call when the script ends without an error."""
     guard = FileGuard(plan := files.plan(), files)
     guard.install()
     probes: list[Probe] = []
@@ -43,6 +43,6 @@ def install(files: RunFiles) -> Callable[[], None]:
 
 
 def install_below_command() -> None:
-    """Call it while a Python program of the verified command starts."""
+    """Installs the guard and the probe at the startup of a Python program that the verified command launches."""
     at_end = install(RunFiles(Path(os.environ[VERIFY_RUN])))
     atexit.register(lambda: None if hasattr(sys, "last_value") else at_end())

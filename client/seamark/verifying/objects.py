@@ -1,4 +1,4 @@
-"""Finds the objects of a training in any script, names them, and reduces each to a `ValueDigest`."""
+"""Finds and names the training objects of any script, and reduces each to a `ValueDigest`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ RARE_SCHEDULES = (
 
 
 def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """The objects of a ``TrainingState`` or of None, and the states of those that are no model or optimizer."""
+    """Returns a ``TrainingState``'s objects, and the states of all but its models and optimizers.
+
+    Both are empty if ``tracked`` is None.
+    """
     if tracked is None:
         return {}, {}
     objects = tracked.objects
@@ -40,14 +43,14 @@ def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]
 
 
 class Objects:
-    """Knows each module and schedule that is made or copied from now on, without keeping it alive."""
+    """Weakly tracks the modules and LR schedulers that the script creates or copies, and digests their state."""
 
     def __init__(self) -> None:
         self._made = weakref.WeakValueDictionary[tuple[int, str], Any]()
-        """By a serial number, and the line of the script that has made it."""
+        """The modules and LR schedulers, keyed by a serial number and the script line that created them."""
         self._serial = itertools.count()
         self._trained = weakref.WeakValueDictionary[int, Any]()
-        """By id. The model of a finished training may linger, but not in a new process."""
+        """The models trained so far, by id. A finished run's model may linger, but not in a restarted process."""
         after_call(nn.Module, "__setstate__", self._add)
         for kind in (nn.Module, *RARE_SCHEDULES):
             after_call(kind, "__init__", self._add)
@@ -61,7 +64,7 @@ class Objects:
         self._made[next(self._serial), f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"] = made
 
     def before_step(self, optimizer: Optimizer, tracked: Any) -> Values:
-        """All that a restart has to bring back, causes before their effects."""
+        """Returns digests of all state that a restart must restore, ordered so that causes precede their effects."""
         objects, states = tracked_objects(tracked)
         names, parameters = _parameters(self._models(optimizer, objects)[0], optimizer)
         own = next((name for name, thing in objects.items() if thing is optimizer), type(optimizer).__name__)
@@ -81,7 +84,7 @@ class Objects:
         return {name: value for name, value in values.items() if not name.endswith(getattr(optimizer, "unchecked", ()))}
 
     def after_step(self, optimizer: Optimizer, tracked: Any) -> Values:
-        """The updated parameters, and what the forward pass has changed.
+        """Returns digests of the updated parameters, the buffers and the untrained models.
 
         Buffers are taken here because the step may include the forward pass, before which DDP's ranks differ.
         """
@@ -105,7 +108,7 @@ class Objects:
         return values
 
     def _models(self, optimizer: Optimizer, objects: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The models that are tracked or that this optimizer trains, and those that none has trained, by name."""
+        """Returns two dicts by name: the models that are tracked or trained by ``optimizer``, and untrained models."""
         trained = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module)}
         others = {}
         known = {id(parameter) for model in trained.values() for parameter in model.parameters()}
@@ -136,7 +139,7 @@ def _parameters(models: Mapping[str, Any], optimizer: Optimizer) -> tuple[dict[i
 
 
 def gradients_of(optimizer: Optimizer) -> str:
-    """A digest of the gradients that it has just used; empty if it has none."""
+    """Returns a digest of the gradients that ``optimizer`` has just used, or an empty string if there are none."""
     gradients = (parameter.grad for group in optimizer.param_groups for parameter in group["params"])
     digests = [digest_of("parameter", gradient).exact for gradient in gradients if gradient is not None]
     return xxhash.xxh3_64_hexdigest(" ".join(digests).encode()) if digests else ""

@@ -62,9 +62,9 @@ def contents_of(path: Path) -> dict[str, Any]:
 
 
 def _results(leaves: dict[str, Any]) -> dict[str, Any]:
-    """The tensors of floating-point numbers, or else all numbers.
+    """Selects the values of a file to compare: its floating-point tensors, or else all its numbers.
 
-    What stands beside weights, such as a counter for a log, may differ without harm. So may RNG states.
+    Values stored next to weights, such as a logging counter, may differ harmlessly. So may RNG states.
     """
     tensors = {key: leaf for key, leaf in leaves.items() if torch.is_tensor(leaf)}
     weights = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}

@@ -1,7 +1,7 @@
 """Records each step of each optimizer in a rank, and kills the rank when the plan says so.
 
-The script's own number of a step is not known. So after each restart, the probe looks up the state in the run without
-kills, and counts on from there.
+The script's own step number is unknown. So after each restart, the probe finds the current state in the reference run,
+and counts on from that step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MEETING = 5.0
 
 
 class Probe:
-    """The hooks in one process."""
+    """The hooks that record optimizer steps and inject the planned kills in one process."""
 
     def __init__(self, plan: ProbePlan, files: RunFiles, guard: FileGuard) -> None:
         self._plan, self._files, self._guard = plan, files, guard
@@ -48,9 +48,9 @@ class Probe:
         self._objects = Objects()
         self._call: Call | None = None
         self._tracked: Callable[[], Any] = lambda: None
-        """Returns the ``TrainingState`` of the present training, if the script has given its objects to Seamark."""
+        """Returns the current ``TrainingState``, or None if Seamark does not track the script's objects."""
         self._attempt: object = ()
-        """Changes with each call of a wrapped function."""
+        """Identifies the current attempt. It changes with each call of a wrapped function."""
         self._step = 0
         """The number of the present or next step."""
         self._is_located = True
@@ -58,7 +58,7 @@ class Probe:
         """The numbers of kills and restarts before this attempt."""
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
-        """The states before the steps that have begun: an optimizer may contain another one."""
+        """A stack of the states before the optimizer steps in progress, as one optimizer may wrap another."""
         register_optimizer_step_pre_hook(never_compiled(lambda optimizer, *_: self._before_step(optimizer)))
         register_optimizer_step_post_hook(never_compiled(lambda optimizer, *_: self._after_step(optimizer)))
         after_call(Call, "__init__", lambda call: setattr(self, "_call", call))
@@ -76,7 +76,7 @@ class Probe:
             self._guard.before_write(f)
 
     def watch_tracked(self) -> None:
-        """Follows the trainings of ``seamark.track`` and ``--auto-resume`` too. Call it when these are imported."""
+        """Also records the state tracked by ``seamark.track`` and ``--auto-resume``. Call it once they are imported."""
         from seamark._engine.training_run import TrainingRun
         from seamark._engine.trainings import OpenTraining
         from seamark._state.tracked_state import TrackedState
@@ -96,7 +96,10 @@ class Probe:
             self._guard.before_write(directory)
 
     def _adjust_arguments(self, owner: Any, name: str, then: Callable[[Any], None] = lambda _: None) -> None:
-        """Prepares each training that this method begins. ``then`` gets the method's result."""
+        """Patches a method that starts a run, to guard its directory and to snapshot every step if there are kills.
+
+        ``then`` is called with the method's result.
+        """
         original = getattr(owner, name)
 
         def adjusted(*args: Any, **kwargs: Any) -> Any:
@@ -165,7 +168,7 @@ class Probe:
         self._files.put("progress", self._step)
 
     def _reach(self, moment: Moment) -> None:
-        """Kills this rank if it is time. A step without a backward pass has its kill at the update."""
+        """Kills this rank if a planned kill is due. In a step without a backward pass, the kill is at the update."""
         kill = self._next_kill if self._is_rank() and self._is_located else None
         if kill is None or self._step < kill.step or moment not in (kill.moment, "update"):
             return
@@ -185,7 +188,10 @@ class Probe:
             os.kill(self._pid, signal.SIGKILL)
 
     def _meet(self, place: str, seconds: float, then: Callable[[], None] = lambda: None) -> bool:
-        """Whether all ranks have come to this place in time. ``then`` is called even if a fault interrupts the wait."""
+        """Waits at the barrier named ``place``, and returns whether all ranks arrived within ``seconds``.
+
+        ``then`` is called even if a failure interrupts the wait.
+        """
         try:
             self._files.put(f"at-{place}-{self._rank}", [file.path for file in psutil.Process().open_files()])
             paths = [self._files.directory / f"at-{place}-{rank}" for rank in range(self._ranks)]
@@ -194,7 +200,7 @@ class Probe:
             then()
 
     def _finish(self, why: Literal["limit", "end"]) -> None:
-        """The first rank that calls this reads the script's files."""
+        """Digests the script's output files and stops the run. Only the first rank that calls it does so."""
         try:
             (self._files.directory / "finishing").touch(exist_ok=False)
         except FileExistsError:
@@ -204,12 +210,12 @@ class Probe:
         self._files.stop(Stop(why, files=found))
 
     def _stop(self, stop: Stop) -> None:
-        """Waits for ``seamark verify`` to end the job."""
+        """Requests the end of the run, and blocks until ``seamark verify`` ends the job."""
         self._files.stop(stop)
         threading.Event().wait()
 
     def script_has_ended(self) -> None:
-        """Called when the script has ended without an error. The files are complete when it has on all ranks."""
+        """Records that the script ended without an error. Once it has on all ranks, the output files are digested."""
         if os.getpid() == self._pid and self._meet("end", 0.0):
             self._finish("end")
 

@@ -1,4 +1,4 @@
-"""What ``seamark verify`` and the ranks of one run tell each other, and the files in which they do."""
+"""The records that ``seamark verify`` exchanges with the ranks of a run, and the files that hold them."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ T = TypeVar("T")
 
 Kind = Literal["parameter", "setting", "optimizer state", "tracked object", "buffer", "other model", "file"]
 Moment = Literal["backward", "update"]
-"""The beginning of a backward pass, or of the optimizer's step."""
+"""The point in a step at which a rank is killed: the start of the backward pass or of ``optimizer.step()``."""
 
 
 class ValueDigest(Struct, frozen=True, array_like=True):
-    """A tensor or a builtin value, in a few bytes.
+    """A compact digest of a tensor or a builtin value.
 
     Attributes:
-        exact: equal only for equal bits. For a builtin value or a single number, it is the value's text.
-        sums: of equal parts of the tensor, to tell how far two tensors are apart.
+        exact: equal only for bitwise identical values. For a builtin value or a single number, it is the value's text.
+        sums: the sums of equal-sized chunks of the tensor, used to estimate the distance between two tensors.
     """
 
     kind: Kind
@@ -32,17 +32,17 @@ class ValueDigest(Struct, frozen=True, array_like=True):
 
 
 Values = dict[str, ValueDigest]
-"""By a name that the user knows."""
+"""Digests keyed by an object name that the user recognizes."""
 
 
 class Step(Struct):
-    """The state of one rank around one step of an optimizer.
+    """The digests of one rank's state before and after one optimizer step.
 
     Attributes:
-        number: from 0, as in the run without kills.
-        kills: that have happened before it.
-        gradients: a digest of those that the optimizer got, to tell where a difference comes from.
-        optimizer: the name of its class.
+        number: the zero-based step number, as in the reference run.
+        kills: the number of kills before this step.
+        gradients: a digest of the gradients that the optimizer used, to locate the source of a difference.
+        optimizer: the optimizer's class name.
     """
 
     number: int
@@ -62,14 +62,14 @@ class Kill(Struct, frozen=True):
 
 
 class ProbePlan(Struct):
-    """What the ranks of a run have to do.
+    """The instructions for the ranks of one verification run.
 
     Attributes:
-        steps: they stop after so many.
-        module: the script is a module.
+        steps: the number of steps after which the ranks stop.
+        module: whether the script is a module.
         work, cwd: the directory with the script's own files, and its working directory in that.
         writable: the other directories in which the script may write.
-        inputs: paths that the user has declared to be no output.
+        inputs: paths that the user has declared as inputs.
         reference: the directory of the first run without kills; empty in a run without kills.
         is_command: the script is a command, and each of its processes in which an optimizer steps is a rank.
     """
@@ -86,13 +86,13 @@ class ProbePlan(Struct):
 
 
 class Stop(Struct):
-    """Why a run goes no further.
+    """The reason why a verification run stops.
 
     Attributes:
-        why: ``limit``: it has made its steps. ``end``: the script has ended. ``again``: it has begun again after a
-            kill. ``fault``: a run without kills has had a fault. ``write``, ``resume``: the script wants to write to
-            ``path``, or to continue from it, and that is the user's.
-        files: the contents of the files that the script has written.
+        why: ``limit``: the run reached its step limit. ``end``: the script ended. ``again``: training restarted from
+            step 0 after a kill. ``fault``: the run failed before any kill. ``write``, ``resume``: the script tried to
+            write to or resume from ``path``, which belongs to the user.
+        files: digests of the files that the script has written.
     """
 
     why: Literal["limit", "end", "again", "fault", "write", "resume"]
@@ -110,13 +110,13 @@ class Trace(Struct):
 
 
 class RunFiles:
-    """The directory of one run."""
+    """Reads and writes the files through which ``seamark verify`` and the ranks of one run communicate."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def put(self, name: str, value: object) -> None:
-        """Writes a file that is complete as soon as it exists."""
+        """Atomically writes ``value`` as JSON to the file ``name``."""
         unfinished = self.directory / f".{name}.{os.getpid()}"
         unfinished.write_bytes(msgspec.json.encode(value))
         unfinished.replace(self.directory / name)
@@ -139,7 +139,7 @@ class RunFiles:
             file.write(msgspec.json.encode(step) + b"\n")
 
     def steps(self, rank: int) -> list[Step]:
-        """The steps of a rank, without one that it has not written completely."""
+        """Returns a rank's recorded steps, skipping any that were only partly written."""
         path, steps = self.directory / f"steps-{rank}", []
         for line in path.read_bytes().splitlines() if path.exists() else ():
             with suppress(msgspec.DecodeError):

@@ -41,7 +41,7 @@ def test_kills_and_a_sigterm_change_no_step(tmp_path: Path, kind: str, ranks: in
 )
 def test_ranks_that_do_not_train_alike_go_on_without_snapshots(tmp_path: Path, kind: str, reason: str) -> None:
     terminal = train_with_faults(tmp_path, "none", [SCRIPT, kind])
-    assert f"this training runs as without auto-resume, because {reason}" in terminal
+    assert f"this training runs without auto-resume, because {reason}" in terminal
     assert "auto-resume is attached to the loop" in terminal
     plain = train_plainly(tmp_path / "plain", [SCRIPT, kind])
     assert json.loads((tmp_path / "out/result.json").read_text()) == json.loads((plain / "result.json").read_text())

@@ -59,7 +59,7 @@ def test_after_sigterm_the_same_ranks_continue_from_the_disk_and_others_are_refu
 
 def test_without_zero_it_trains_as_without_the_flag_and_says_so(tmp_path: Path, plain) -> None:
     terminal = train_with_faults(tmp_path, "none", [SCRIPT, "zero0"], *PRELOAD)
-    assert "runs as without auto-resume, because it uses DeepSpeed without ZeRO" in terminal
+    assert "runs without auto-resume, because it uses DeepSpeed without ZeRO" in terminal
     assert "is attached" not in terminal
     check_same_training(tmp_path / "out", plain("zero0"))
 

@@ -169,7 +169,7 @@ def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.Monke
     first = trained(1, "first")
     assert trained(2, "second") != first
     assert trained(2, "first") == first, "a training that continues keeps its seed"
-    assert "they are not those of trainer.fit() without Seamark" in caplog.text
+    assert "differ from those of trainer.fit() without Seamark" in caplog.text
 
 
 def test_a_hook_that_an_epoch_has_missed_is_named(tmp_path: Path, caplog) -> None:

@@ -126,7 +126,7 @@ def history(hosts: Hosts, tmp_path_factory: pytest.TempPathFactory) -> History:
         found.others["no spare"] = restart = lose_host(restart.after, 2)
         run.process.send_signal(signal.SIGTERM)
         assert run.finish(PATIENCE) == 143, run.text()
-        assert "the state of 3 ranks is divided among 2 now" in run.text()
+        assert "the state of 3 ranks is resharded across 2 now" in run.text()
     (run.out / "steps").write_text(str(restart.after.finished() + 1))
     with hosts.run(found.home, "2:3") as again:
         found.others["SIGTERM"] = Restart(restart.after, next_start(again, restart.after))

@@ -1,4 +1,4 @@
-"""Snapshots in the loop of a framework. The framework's hooks call this, on all ranks together::
+"""Takes snapshots inside a framework's training loop. The framework's hooks use it like this, on all ranks::
 
     with AttachedTraining(directory) as training:
         ...                                        # the framework makes its model and its optimizer
@@ -13,12 +13,12 @@
         training.load()                            # in case the training had ended before the fault
         training.end()
 
-`epoch` brings the loader to its position, and then loads the state. A framework whose loader is among the objects calls
-`load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``. Set the hooks
-inside of ``attaching()``, and look up the arguments of `begin` inside of `refused_together`.
+`epoch` fast-forwards the loader to its saved position, and then loads the state. If the loader is one of the tracked
+objects, call `load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``.
+Install the hooks inside ``attaching()``, and compute the arguments of `begin` inside `refused_together`.
 
-The state on the disk is only for a job that is interrupted. It is removed when the script has ended, so that the same
-command then trains from the start, as it does without Seamark.
+Seamark's checkpoints serve only to resume an interrupted job. They are removed when the script finishes, so that the
+same command then trains from scratch, as it does without Seamark.
 """
 
 from __future__ import annotations
@@ -76,25 +76,27 @@ from seamark.tracking.pending_state import PendingState
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
 DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
-"""A day, or the seconds of ``time.time()``."""
+"""Matches a calendar date or a Unix timestamp."""
 
 _has_ended: dict[str, bool] = {}
-"""By their directories, whether the trainings of this process have ended."""
+"""Maps the checkpoint directory of each training run in this process to whether that run has finished."""
 
 
 class AttachedTraining:
-    """One training of a framework, in one attempt.
+    """Snapshots and restores the state of a framework's trainer during one ``fit`` or ``train`` call.
 
     Args:
-        output: the framework's output directory; that of rank 0 counts. With None, nothing is written to the disk,
-            because the framework's own checkpoints are used.
-        name: of Seamark's directory in it.
-        run: that of ``fit`` or ``train``, which also use it for the framework's checkpoints.
+        output: the framework's output directory. Rank 0's value is used. If None, Seamark writes no checkpoints,
+            because the framework's own are used.
+        name: the name of Seamark's subdirectory in ``output``.
+        run: an existing `TrainingRun` to use. Seamark's ``fit`` and ``train`` pass the one that also manages the
+            framework's checkpoints.
 
     Attributes:
-        recorded: its place in the record of the run; None without ``output``.
-        saved: after `begin`, what the framework has added to the state that was found; None if there is none.
-        has_ended: whether that state is from after the last step.
+        recorded: this training loop's entry in the run record, or None if ``output`` is None.
+        saved: after `begin`, the extra data that the framework stored with the restored state, or None if no state was
+            found.
+        has_ended: whether the state is from after the last step.
     """
 
     def __init__(
@@ -129,16 +131,16 @@ class AttachedTraining:
         self._position = LoopPosition()
         self._running = contextlib.ExitStack()
         self._state: TrackedState | None = None
-        """None while no snapshots are taken."""
+        """The tracked state, or None while no snapshots are being taken."""
 
     @property
     def directory(self) -> str:
-        """Where the state is written; empty if nowhere."""
+        """The checkpoint directory, or an empty string if Seamark writes no checkpoints."""
         return self.run.training.directory
 
     @property
     def has_begun(self) -> bool:
-        """Whether a process of this job has come to `begin`."""
+        """Whether any process of this job has already reached `begin`."""
         return self.run.training.first_step is not None
 
     def __enter__(self) -> Self:
@@ -168,19 +170,22 @@ class AttachedTraining:
         shard: tuple[int, ...] = (),
         loader: object = None,
     ) -> None:
-        """Looks for a saved state, when the framework has made its objects and is about to train.
+        """Looks for a saved state and starts tracking.
+
+        Call it after the framework has built its objects, just before training.
 
         Args:
-            name: of the trainer and its strategy, for the user; empty to say nothing.
-            step: where the framework would begin, which is above 0 if it has loaded a checkpoint of its own.
-            objects: as for `seamark.track`.
-            holders: the trainer, its callbacks and the like, by name.
-            beside: returns further plain data, which comes back in `saved`.
-            frozen: the weights that the script loads again after a fault, so that no snapshot needs them.
-            left_out: the ids of further parameters that the models need not save, because another object does.
-            managed: objects that are left alone, whichever attribute leads to them.
-            shard: this rank's part of the model, if its parameters are divided but are no DTensors.
-            loader: has the batches. Its length is a part of the fingerprint.
+            name: a description of the trainer and its strategy to show to the user. If empty, no message is shown.
+            step: the step at which the framework would start. It is above 0 if the framework has loaded its own
+                checkpoint.
+            objects: the objects to track, as for `seamark.track`.
+            holders: the objects whose attributes are saved, such as the trainer and its callbacks, by name.
+            beside: returns extra plain data to save. On resume, the data is available as `saved`.
+            frozen: weights that snapshots omit, because the script reloads them after a failure.
+            left_out: the ids of other parameters to omit from the models' state, because another object saves them.
+            managed: objects to ignore when saving attributes, whichever attribute refers to them.
+            shard: identifies this rank's shard, if the parameters are sharded but are not DTensors.
+            loader: the training data loader. Its length is part of the run's fingerprint.
 
         Raises:
             Unsupported: an object can't be saved. The other methods then do nothing.
@@ -210,8 +215,8 @@ class AttachedTraining:
                     tell_user(f"an earlier run has left that state: to start again, {cure}")
             elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
                 tell_user(
-                    f"the training continues from the trainer's checkpoint of step {step}, because {self.directory} "
-                    "has no state as new. What that checkpoint lacks, such as the mean loss, may differ"
+                    f"resuming from the trainer's checkpoint of step {step}, because {self.directory} has nothing "
+                    "that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
                 )
         self._state, state.epoch = state, self._position.present_epoch
         self._running.enter_context(run.running(state))
@@ -236,14 +241,18 @@ class AttachedTraining:
     # --- after a fault -------------------------------------------------------------------------------------
 
     def position_in(self, loader: object) -> tuple[int, int]:
-        """Before `load`: the number of the interrupted epoch as the loader counts it, and its batches that are done."""
+        """Returns the interrupted epoch, as ``loader`` counts it, and the number of its completed batches.
+
+        Call it before `load`.
+        """
         position = self._pending.position_in(loader, "the trainer") if self._pending else None
         return (position.epoch, position.taken - position.is_last_unused) if position else (0, 0)
 
     def load(self, *, is_last: bool = True) -> None:
-        """Gives the objects and the generators the saved state.
+        """Loads the saved state into the tracked objects and the RNGs.
 
-        A hook that has to see this state, but has changed it the first time already, goes between two calls.
+        Some hooks must see the saved state, although it already includes their effects. Run such a hook between a call
+        with ``is_last=False`` and a final call.
         """
         if self._pending:
             with explained():
@@ -260,9 +269,11 @@ class AttachedTraining:
     # --- the loop ------------------------------------------------------------------------------------------
 
     def epoch(self, loader: Iterable[Batch], number: int) -> Iterator[Batch]:
-        """The batches of an epoch. In the interrupted one they begin where it was, and the state is loaded.
+        """Returns an iterator over an epoch's batches.
 
-        Call `before_step` when the first batch of a step has been taken: that batch comes again after a fault.
+        On resume, it skips the completed batches and loads the saved state.
+
+        Call `before_step` after fetching the first batch of a step. That batch is yielded again after a failure.
         """
         self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
         again = self._pending.go_to_batch(batches, "the trainer") if self._pending else []
@@ -271,7 +282,10 @@ class AttachedTraining:
 
     @timed
     def before_step(self) -> None:
-        """Begins a step, perhaps with a snapshot, unless one has begun. After SIGTERM it saves and exits."""
+        """Starts a step, unless one is in progress, and takes a snapshot if one is due.
+
+        After SIGTERM, it saves the state and exits.
+        """
         if self._state is None or self.run.is_in_step:
             return
         try:
@@ -291,31 +305,35 @@ class AttachedTraining:
             self.__exit__(None, None, None)
 
     def after_step(self) -> None:
-        """Call it when the optimizer has made its step."""
+        """Marks the current step as complete. Call it after ``optimizer.step()``."""
         if self._state:
             with contained(RuntimeError):
                 self.run.after_step(self._state)
 
     def ping(self) -> None:
-        """Shows progress outside of a step, as in a long evaluation."""
+        """Reports progress to hang detection outside a step, for example during a long evaluation."""
         self._call.ping()
 
     def check(self) -> None:
-        """Call it before the framework writes a checkpoint, which must not have the state of a bad step."""
+        """Checks the state for a bad step, so that it is not saved.
+
+        Call it before the framework writes a checkpoint.
+        """
         if self._state:
             with contained(RuntimeError), explained():
                 self.run.check(self._state)
                 self.run.snapshots.follow_checkpoint(self.run.step + self.run.is_in_step)
 
     def saving(self) -> AbstractContextManager[None]:
-        """Around the writing of the framework's own checkpoint."""
+        """Returns the context manager to enter while the framework writes its own checkpoint."""
         return self._call.saving()
 
     def end(self, *, is_early: bool = False) -> None:
         """Keeps the final state, so that a fault in the rest of the script does not repeat the training.
 
         Args:
-            is_early: whether the trainer has stopped before its last step. After a signal, that is no end.
+            is_early: whether the trainer stopped before its last step. An early stop after a signal leaves the run
+                unfinished.
         """
         if self._state and RUN.pid and any(gather(is_early and script_handlers.stop_request())):
             return
@@ -346,7 +364,10 @@ class AttachedTraining:
 
 
 def about_later_runs(directory: str, command: Sequence[str]) -> str:
-    """How a later run finds the state in this directory, if it probably won't by itself; otherwise an empty text."""
+    """Returns advice on how to resume from a directory with a date in its path.
+
+    The result is empty if a later job is likely to find the directory by itself.
+    """
     output = os.path.dirname(urls.absolute(directory))
     dates = DATE.findall(urls.relative(output))
     # The user's own words are the same in the next run, but a launcher's command may make new ones each time.
@@ -356,13 +377,13 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     # Lightning's directory has a checksum of the arguments in its name.
     also = "" if os.path.basename(directory) == DIRECTORY else "keep the script's arguments the same, and "
     return (
-        "the trainer's output directory has a date in its name. If a later run gets another directory, it starts "
-        f"at step 0. To continue this training, {also}give that run --env {TRAINER_DIR}={shlex.quote(output)}"
+        "the trainer's output directory has a date in its name. If a later run gets another directory, it starts at "
+        f"step 0. To continue this run, {also}start the later one with --env {TRAINER_DIR}={shlex.quote(output)}"
     )
 
 
 def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Iterable[object]) -> Baseline:
-    """What the layers, optimizers and attributes lead to, and the global variables that their code uses."""
+    """Builds the baseline of all that the modules, optimizers and attributes reach, including the globals they use."""
     objects = state.state.objects
     roots = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module | torch.optim.Optimizer)}
     held = set(map(id, attributes.holders))
@@ -383,14 +404,14 @@ def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Itera
 
 
 def _is_of_framework(thing: object) -> bool:
-    """Whether it is a class or function of a framework, or an object of such a class."""
+    """Whether ``thing`` is a framework's class or function, or an instance of such a class."""
     named: Any = thing if issubclass(type(thing), type | FunctionType) else type(thing)
     return str(named.__module__).partition(".")[0] in FRAMEWORKS
 
 
 @contextlib.contextmanager
 def refused_together() -> Iterator[None]:
-    """If the block fails on any rank, all ranks raise `Unsupported`. It must use no collective."""
+    """Raises `Unsupported` on all ranks if the block fails on any rank. The block must not run collectives."""
     reason = ""
     try:
         yield

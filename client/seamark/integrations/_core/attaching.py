@@ -1,7 +1,7 @@
-"""The one rule for all frameworks: any failure to attach gives one note, and the training runs as without the flag.
+"""Handles failures to attach to a framework: the user gets one warning, and training runs without auto-resume.
 
-A missing name would only fail later, in the middle of the training or after a fault. So each integration lists the
-names of its framework that it uses, and has `missing_name` look for them first. This module imports no torch.
+A missing framework attribute would otherwise fail late, during training or recovery. So each integration lists the
+names that it uses, and checks them up front with `missing_name`. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from seamark.integrations._core.found_trainings import leave_alone
 
 
 class Unsupported(Exception):
-    """A training can't have snapshots. The text follows the word "because"."""
+    """Raised when a run can't be snapshotted. The message is shown to the user after the word "because"."""
 
 
 def reason_of(error: Exception) -> str:
-    """What the user is told of an exception while attaching."""
+    """Returns the reason to show to the user for an exception that was raised while attaching."""
     if isinstance(error, Unsupported):
         return str(error)
     return f"Seamark can't attach to it ({shortened(f'{type(error).__name__}: {error}', LONGEST_ERROR)})"
@@ -30,9 +30,9 @@ def reason_of(error: Exception) -> str:
 
 @contextlib.contextmanager
 def attaching(hooks: contextlib.ExitStack | None = None, *, is_trainer: bool = True) -> Iterator[None]:
-    """An exception ends only this block, and takes the hooks back that it has set.
+    """Turns an exception in the block into a warning, and removes the hooks registered in ``hooks``.
 
-    The block must not load a saved state: if that fails, the training must not begin again as if there were none.
+    The block must not load a saved state: a failed load must not make training restart from scratch.
     """
     try:
         yield
@@ -49,7 +49,7 @@ def refuse(reason: str) -> None:
 
 
 def with_limits(name: str, untested: Mapping[str, object]) -> str:
-    """The name of a trainer for the user, followed by the untested things that it uses."""
+    """Returns a trainer's display name, followed by the untested features that it uses."""
     limits = " and ".join(what for what, is_used in untested.items() if is_used)
     return f"{name}; it is not tested with {limits}" if limits else name
 
@@ -60,9 +60,9 @@ def release_in(version: str) -> tuple[int, ...]:
 
 
 def missing_name(root: object, paths: Iterable[str]) -> str:
-    """The first of these dotted paths that leads to nothing; empty if there is none.
+    """Returns the first dotted attribute path that ``root`` lacks, or an empty string if all exist.
 
-    An attribute that an object only gets later counts if one of its methods uses it.
+    An attribute that is not set yet counts as present if a method of its owner refers to it.
     """
     for path in paths:
         owners, _, name = path.rpartition(".")

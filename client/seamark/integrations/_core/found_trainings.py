@@ -1,4 +1,4 @@
-"""Which trainings ``--auto-resume`` has found in this process, and what it says of those that get no snapshots."""
+"""Records whether ``--auto-resume`` found a training loop in this process, and warns about unprotected loops."""
 
 from __future__ import annotations
 
@@ -8,34 +8,34 @@ from seamark._worker.hook_errors import has_failed, tell_unprotected
 from seamark.integrations.runs.run import RUN
 
 NOTHING = (
-    "--auto-resume has found no training, so the script runs as without it. It needs a Trainer of transformers, "
-    "Lightning or torchtitan, or a for or while loop that updates the weights, in the main thread and after "
-    "init_process_group"
+    "--auto-resume has found no training loop, so the script runs without snapshots. Auto-resume needs a Trainer of "
+    "transformers, Lightning or torchtitan, or a for or while loop that updates the weights, in the main thread and "
+    "after init_process_group"
 )
 
 _found: set[bool] = set()
-"""For each kind of training that was found, whether it is that of a framework."""
+"""The kinds of training loops found so far: True for a framework's trainer, False for a custom loop."""
 
 
 def note_found(*, is_trainer: bool = True) -> None:
-    """Notes that a training was found, and that the user has been told what becomes of it."""
+    """Records that a training loop was found, and that the user has been told whether it is protected."""
     _found.add(is_trainer)
 
 
 def has_found_trainer() -> bool:
-    """Whether a framework trains, so that the script's own loops are left alone."""
+    """Whether a framework's trainer was found, in which case the script's custom loops are not tracked."""
     return True in _found
 
 
 def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
-    """Tells the user why a training gets no snapshots."""
+    """Marks the run as unprotected, and tells the user why it gets no snapshots."""
     note_found(is_trainer=is_trainer)
-    tell_unprotected(f"this training runs as without auto-resume, because {reason}")
+    tell_unprotected(f"this training runs without auto-resume, because {reason}")
     RUN.leave_unprotected()
 
 
 def tell_of_updates(place: str, why: str) -> None:
-    """Warns of updates around which no loop with hooks runs."""
+    """Warns about weight updates that happen outside any instrumented loop."""
     note_found(is_trainer=False)
     tell_unprotected(f"--auto-resume has found no training loop around {place}, so a failure repeats its steps. {why}")
     if not RUN.trainings:
@@ -43,7 +43,7 @@ def tell_of_updates(place: str, why: str) -> None:
 
 
 def tell_that_nothing_is_found() -> None:
-    """Does so once, unless the script uses ``track`` or ``call.live``."""
+    """Warns once if no training loop was found, unless the script uses ``track`` or ``call.live``."""
     trainings = sys.modules.get("seamark._engine.trainings")
     if not _found and not has_failed() and not (trainings and trainings.has_trainings()):
         tell_unprotected(NOTHING)

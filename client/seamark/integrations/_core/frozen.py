@@ -1,7 +1,7 @@
-"""The weights of a pretrained model that a training leaves alone, as LoRA does.
+"""Verifies frozen pretrained weights, such as the base model in LoRA, which snapshots omit.
 
-They are often a hundred times the rest, and the script loads them again after a fault. So a snapshot has only enough
-of them to tell whether the new process has the same ones.
+Frozen weights are often a hundred times larger than the rest of the state, and the script reloads them after a failure.
+So a snapshot stores only enough to check that the restarted process has the same weights.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ SAMPLE_BYTES = 64
 
 
 class FrozenWeights:
-    """Weights that are no part of the state.
+    """Fingerprints the frozen weights that are excluded from the saved state.
 
     Attributes:
-        ids: of these tensors.
+        ids: the ``id()`` of each frozen tensor.
     """
 
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
@@ -35,30 +35,34 @@ class FrozenWeights:
         self._views: list[torch.Tensor] = []
 
     def packed(self) -> tuple[int, int, torch.Tensor] | None:
-        """The number of ranks, the checksum of the weights, and some present bytes of each."""
+        """Returns the world size, the weights' checksum and a byte sample of each weight, or None without weights."""
         return (world_size(), self._checksum(), self._sample()) if self._weights else None
 
     def check(self, saved: Any, step: int, directory: str) -> None:
-        """Ends the job if a saved state belongs to other weights. All ranks call this together."""
+        """Aborts the job if the state was saved with different frozen weights. All ranks must call it."""
         ranks, total, sample = saved or (world_size(), 0, None)
         is_same = total == self._checksum() and (sample is None or torch.equal(sample, self._sample().cpu()))
         if not on_all_ranks(is_same or (ranks != world_size() and any(map(is_sharded, self._weights)))):
             raise RestartAbort(
-                f"the training can't continue from step {step}: its frozen weights are not those that the script has "
-                "loaded now, and snapshots leave them out. Load the same model, and set a seed before. If the training "
-                "changes these weights, add the callback AutoResume(keep_frozen=True)"
+                f"the run can't resume from step {step}: its frozen weights differ from the ones that the script has "
+                "just loaded, and snapshots don't include frozen weights. Load the same model, and set a seed before "
+                "creating it. If training changes these weights, add the callback AutoResume(keep_frozen=True)"
                 + (directory and f". To start again, remove {directory}")
             )
 
     def _checksum(self) -> int:
-        """Only a weight that torch has seen change is read again."""
+        """Returns the checksum of all frozen weights, rereading only those whose version counter has changed."""
         for weight in self._weights:
             if (version := _version(weight)) != self._checksums[id(weight)][0]:
                 self._checksums[id(weight)] = version, _checksum_of(weight)
         return sum(own for _, own in self._checksums.values())
 
     def _sample(self) -> torch.Tensor:
-        """The version of a tensor would not show a change by ``.data``, with which PEFT merges an adapter."""
+        """Returns a few bytes from the middle of each frozen weight.
+
+        The sample detects writes through ``.data``, which PEFT uses to merge an adapter and which version counters
+        miss.
+        """
         parts = [part for weight in self._weights for part in plain_parts(weight)]
         addresses = addresses_of(parts)
         if addresses != self._addresses:

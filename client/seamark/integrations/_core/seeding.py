@@ -25,7 +25,7 @@ def seed_as_at_first(rank: object) -> None:
 
 
 def adopt_seed(of_job: str) -> None:
-    """Seeds this process again, as in the earlier job whose training it resumes. Call it before the script."""
+    """Reseeds this process with the seed of the earlier job that it resumes. Call it before the script runs."""
     global _adopted
     if of_job and of_job != (_adopted or os.environ.get(AUTO_RESUME)):
         _adopted = of_job

@@ -1,9 +1,10 @@
-"""Gives the samples of a Lightning ``Trainer`` the same order after a fault, and leaves out the batches that are done.
+"""Restores the sample order of a Lightning ``Trainer`` after a failure, and skips the completed batches.
 
-Lightning continues within an epoch only with loaders that have a state, and does not keep the order in which their
-samples are shuffled. It also asks for the first batches before it has told the samplers the epoch.
+Lightning resumes mid-epoch only with stateful loaders, and does not preserve the shuffle order. It also fetches the
+first batches before it sets the epoch on the samplers.
 
-`Loaders` repeats the order of the script without Seamark. The functions below it are for ``fit``, which sets seeds.
+`Loaders` reproduces the order that the script has without Seamark. The functions below it serve Seamark's ``fit``,
+which derives the order from a seed.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ from seamark.integrations._lightning.loop import (
 
 
 class Loaders:
-    """Remembers how a trainer has made its loaders and begun their present epoch, and does both again after a fault."""
+    """Records how a trainer created its loaders and started the current epoch, and replays both on resume."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._loops = trainer, loops_with_loaders(trainer)
         self._made: dict[str, tuple[int, dict[str, Any]]] = {}
-        """By loop: the epoch in which it has asked for its loaders, and the random numbers at that moment."""
+        """For each loop, the epoch in which it created its loaders, and the RNG state at that time."""
         self._begun: dict[str, Any] = {}
-        """What has decided the order of the present epoch, and the seeds of its workers."""
+        """The RNG and sampler states that determined the current epoch's sample order and worker seeds."""
 
     @contextlib.contextmanager
     def watched(self) -> Iterator[None]:
-        """Around the training."""
+        """Records the creation of loaders and the start of each epoch while the context is active."""
         kind = package_of(self._trainer).utilities.CombinedLoader
         original = kind.__iter__
 
@@ -56,7 +57,7 @@ class Loaders:
             yield
 
     def packed(self) -> dict[str, Any]:
-        """As tensors and plain data."""
+        """Returns the recorded loader history and the loaders' generator states, as tensors and plain data."""
         return {
             "made": dict(self._made),
             "begun": self._begun,
@@ -64,7 +65,7 @@ class Loaders:
         }
 
     def make_again(self, saved: Mapping[str, Any]) -> None:
-        """Asks the script for the loaders that the trainer had, if they are not those of the first epoch."""
+        """Recreates the loaders that the trainer had at the snapshot, if they were created in a different epoch."""
         for name, (epoch, random_numbers) in saved["made"].items():
             if self._made.get(name, (None,))[0] != epoch:
                 put_back_random_numbers(random_numbers)
@@ -76,11 +77,18 @@ class Loaders:
                 iter(loader)
 
     def of_epoch(self, saved: Mapping[str, Any] | None) -> EpochLoader:
-        """The present epoch, which Lightning has begun. With a saved state, it begins again as it did then."""
+        """Returns a loader for the epoch that Lightning has started.
+
+        If ``saved`` is given, iterating over the loader restarts the epoch in its original order.
+        """
         return EpochLoader(fetcher_of(self._trainer), lambda: self._begin_again(saved["begun"]) if saved else None)
 
     def load_generators(self, saved: Mapping[str, Any]) -> None:
-        """Call it at the saved position. A validation may have drawn from the generator that shuffles the training."""
+        """Restores the loaders' generators.
+
+        Call it after fast-forwarding to the saved position, because validation may have drawn from the generator that
+        shuffles the training data.
+        """
         for generator, state in zip(self._generators(*self._loops), saved["generators"], strict=False):
             generator.set_state(state)
 
@@ -131,7 +139,7 @@ def _set_epochs(samplers: list[Any], epochs: list[int]) -> None:
 
 
 class EpochLoader:
-    """Lightning's fetcher as one loader.
+    """Presents Lightning's data fetcher as a single data loader.
 
     Attributes:
         stands_for: the script's loader; None if there are several.
@@ -194,13 +202,14 @@ def states_of_loaders(trainer: Any) -> list[Mapping[str, Any]]:
 
 
 def go_to(trainer: Any, taken: int, states: list[Mapping[str, Any]], before_loading: Callable[[int], None]) -> None:
-    """Leave out so many batches of the epoch that has just begun.
+    """Skips the completed batches of the epoch that has just started.
 
     Args:
-        trainer: is about to train.
-        taken: the batches of this epoch that were trained on.
-        states: those of the loaders after these batches; a loader without a state loads the batches again.
-        before_loading: called with the number of batches that were taken, except for 0.
+        trainer: the trainer, which is about to train.
+        taken: the number of batches of this epoch that were already trained on.
+        states: the loaders' state dicts after those batches. Unless every loader has one, the batches are loaded again
+            and discarded.
+        before_loading: called before a batch is loaded, with the number of batches taken so far, unless that is 0.
     """
     fetcher = fetcher_of(trainer)
     loaders = fetcher.combined_loader.flattened
@@ -221,14 +230,14 @@ def go_to(trainer: Any, taken: int, states: list[Mapping[str, Any]], before_load
 
 
 def _after(first: Callable[[], None], batches: Iterator[Any]) -> Iterator[Any]:
-    """The batches, after a call just before the first one: Lightning may take random numbers until then."""
+    """Yields ``batches``, calling ``first`` only just before the first one, as Lightning may use the RNGs earlier."""
     first()
     while (batch := next(batches, None)) is not None:
         yield batch
 
 
 def _samplers(loader: Any) -> Iterator[Any]:
-    """All samplers of a loader. Lightning wraps those that it does not know."""
+    """Yields a loader and all its samplers, including custom samplers that Lightning has wrapped."""
     batches = getattr(loader, "batch_sampler", None)
     for part in (loader, getattr(loader, "sampler", None), batches, getattr(batches, "sampler", None)):
         yield part

@@ -1,8 +1,8 @@
-"""Lets a Lightning training that continues write the files of an undisturbed one.
+"""Makes a resumed Lightning run write the same files as an uninterrupted run.
 
-A new trainer would log to a new ``version_N``, overwrite its ``metrics.csv``, and add ``-v1`` to the name of a
-checkpoint that a repeated step writes again. It needs to know better before a snapshot can be loaded, so the
-run's record has what is needed.
+A new trainer would log to a new ``version_N``, overwrite its ``metrics.csv``, and append ``-v1`` to the name of a
+checkpoint that a repeated step rewrites. The original names are needed before a snapshot can be loaded, so they are
+stored in the run record.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ from seamark.integrations._core.attached import AttachedTraining
 from seamark.integrations._lightning.loop import open_without_deleting, package_of, set_version, trained_batches
 
 OLD_NOTE = "lightning.json"
-"""Up to release 0.4.0, this file had what the record has now."""
+"""The file in which releases up to 0.4.0 stored the log and checkpoint names that are now in the run record."""
 CONTINUED = ("WandbLogger", "MLFlowLogger")
 
 
 class Files:
-    """The logs and checkpoints of one training. All ranks make it together, before the trainer opens its logs.
+    """Keeps the logs and checkpoint names of one ``fit`` call consistent across restarts.
+
+    All ranks must construct it together, before the trainer opens its logs.
 
     Args:
-        trainer: is about to fit.
-        training: has the record.
-        continues: whether an earlier process has begun this training.
+        trainer: the trainer, which is about to fit.
+        training: provides the run record.
+        continues: whether an earlier process already started this run.
     """
 
     def __init__(self, trainer: Any, training: AttachedTraining, *, continues: bool) -> None:
@@ -42,13 +44,20 @@ class Files:
         self._earlier: dict[str, Any] = gather(self._read(training.directory) if continues and own_rank() == 0 else {})[
             0
         ]
-        """Under "names", those that ModelCheckpoint has found free, with the trained batches at that moment."""
+        """The data that earlier attempts recorded.
+
+        Its "names" entry maps each path that ModelCheckpoint found unused to the number of batches trained at that
+        time.
+        """
         self._checkpoint: str | None = None
         self._tables: list[_Table] = []
 
     @contextlib.contextmanager
     def watched(self, *, has_state: bool) -> Iterator[None]:
-        """Around the training. Without a saved state, the logs begin again."""
+        """Hooks the trainer's loggers and checkpoint callbacks while the context is active.
+
+        If there is no saved state, the logs start over.
+        """
         trainer, package = self._trainer, package_of(self._trainer)
         for logger, version in zip(self._numbered_loggers(), self._earlier.get("versions", ()), strict=False):
             if type(version) is int:
@@ -62,7 +71,7 @@ class Files:
                 elif auto_resume.is_on() and type(logger).__name__ in CONTINUED:
                     continue
                 elif has_state and logger not in self._numbered_loggers():
-                    tell_user(f"the training goes on, but {type(logger).__name__} may begin a new run: give it an id")
+                    tell_user(f"training resumes, but {type(logger).__name__} may begin a new run: give it an id")
             for callback in trainer.checkpoint_callbacks:
                 if hasattr(callback, "file_exists"):
                     stack.enter_context(wrapped(callback, file_exists=self._exists))
@@ -82,13 +91,13 @@ class Files:
         return found
 
     def write(self) -> None:
-        """Call it when the training begins."""
+        """Records the logger versions and the initial checkpoint in the run record. Call it when training starts."""
         if own_rank() == 0:
             versions = [logger.version for logger in self._numbered_loggers()]
             self._recorded.note(self._note, {"versions": versions, "checkpoint": self._checkpoint})
 
     def packed(self) -> list[Any]:
-        """How far the logs are."""
+        """Returns the number of written rows and the buffered rows of each CSV log."""
         return [table.packed() for table in self._tables]
 
     def load(self, packed: list[Any]) -> None:
@@ -101,7 +110,7 @@ class Files:
         with contextlib.suppress(OSError, ValueError):
             found = dict(json.loads(Path(directory, OLD_NOTE).read_text()))
         if not (found := found | notes.get(self._note, {})):
-            tell_user("the training goes on, but its record lacks the names of its logs, so these may get new names")
+            tell_user("training resumes, but the run record lacks the names of its logs, so the logs may get new names")
         names = {self._recorded.portable(path): batches for path, batches in found.get("names", {}).items()}
         names |= {name.removeprefix(prefix): batches for name, batches in notes.items() if name.startswith(prefix)}
         return found | {"names": names}
@@ -112,7 +121,7 @@ class Files:
         return [logger for logger in self._trainer.loggers if isinstance(logger, numbered)]
 
     def _exists(self, file_exists: Callable[[str, Any], bool], path: str, trainer: Any) -> bool:
-        """A file does not count if it is from a step that is repeated."""
+        """Replaces ``ModelCheckpoint.file_exists``, ignoring files written by steps that are being repeated."""
         (batches, _), name = trained_batches(trainer), self._recorded.portable(path)
         if self._earlier.get("names", {}).pop(name, -1) < batches and file_exists(path, trainer):
             return True

@@ -1,6 +1,6 @@
-"""The inside of Lightning's loop: its counters, metrics and loaders. Only this module uses Lightning's private names.
+"""Accesses the counters, metrics and loaders of Lightning's loop. Only this module uses Lightning's private names.
 
-It imports no Lightning, because a trainer may be of ``lightning.pytorch`` or of ``pytorch_lightning``.
+It does not import Lightning, because a trainer may come from ``lightning.pytorch`` or ``pytorch_lightning``.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ VALUES = (
     "_logger_connector._first_loop_iter",
     "_logger_connector._current_fx",
 )
-"""Beside the counters, these attributes of a trainer say where its loop is."""
+"""The trainer attributes that, together with the progress counters, define the loop's position."""
 LAST_METRICS = {"last": "_callback_metrics", "logged": "_logged_metrics", "shown": "_progress_bar_metrics"}
 RESULT = "trainer.connectors.logger_connector.result._ResultMetric"
 NEEDED = (
@@ -59,11 +59,11 @@ NEEDED = (
     "package.core.optimizer._MockOptimizer",
     "package.strategies.Strategy._checkpoint_io",
 )
-"""From a trainer, from a new fetcher of batches, or from Lightning's package."""
+"""The attribute paths that must exist, relative to a trainer, a new data fetcher or Lightning's package."""
 OPTIONS = (
     "fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx", "metric_attribute"
 )  # fmt: skip
-"""What ``self.log`` was called with. Lightning refuses a later call with other values."""
+"""The arguments of ``self.log`` that are saved with a metric. Lightning rejects a later call with other values."""
 OF_PROCESS = (
     "_last_time_checked",
     "_last_val_time",
@@ -73,11 +73,11 @@ OF_PROCESS = (
     "_fs",
     "_hparams",
 )
-"""Attributes of the trainer and of callbacks that no new process can use, or that ``state_dict`` has."""
+"""Trainer and callback attributes that are not saved, because they are process-local or covered by ``state_dict``."""
 
 
 def package_of(trainer: Any) -> Any:
-    """The one of `PACKAGES` that this trainer is from."""
+    """Returns the Lightning package, one of `PACKAGES`, that ``trainer`` comes from."""
     return next(sys.modules[name] for name in PACKAGES if isinstance(trainer, _trainer_of(name) or ()))
 
 
@@ -86,7 +86,7 @@ def _trainer_of(package: str) -> Any:
 
 
 def missing_name(trainer: Any) -> str:
-    """A private name that this release of Lightning does not have; empty if it has all."""
+    """Returns the first required private name that this Lightning version lacks, or an empty string."""
     package = package_of(trainer)
     fetcher = getattr(getattr(package.loops, "fetchers", None), "_PrefetchDataFetcher", object)()
     root = SimpleNamespace(**vars(trainer), package=package, fetcher=fetcher)
@@ -97,7 +97,7 @@ def missing_name(trainer: Any) -> str:
 
 
 def around_each_fit(block: Callable[[Any], AbstractContextManager[None]]) -> None:
-    """From now on, the trainers of the imported packages fit in ``with block(trainer)``, in the process that trains."""
+    """Patches the imported ``Trainer`` classes to fit inside ``with block(trainer)``, in the process that trains."""
     for kind in filter(None, map(_trainer_of, PACKAGES)):
         _patch_run(kind, block)
 
@@ -123,7 +123,10 @@ def choosing_checkpoint(trainer: Any, choose: Callable[[Any], Any]) -> AbstractC
 
 
 def without_sigterm_handler(trainer: Any) -> AbstractContextManager[None]:
-    """Lightning's handler communicates on one rank alone, between any two lines, and ends the process with code 0."""
+    """Returns a context that keeps Lightning's SIGTERM handler uninstalled.
+
+    That handler runs a collective on a single rank, at an arbitrary point, and ends the process with exit code 0.
+    """
 
     def register(original: Callable[[], None]) -> None:
         original()
@@ -141,7 +144,10 @@ def saves_in_background(trainer: Any) -> bool:
 
 @contextlib.contextmanager
 def second_half_first(trainer: Any, saved: Mapping[str, Any]) -> Iterator[None]:
-    """Continues from a checkpoint of ``fit``: the first ``advance`` only puts back what else was saved."""
+    """Resumes from a checkpoint of Seamark's ``fit``, which was written just before ``on_advance_end``.
+
+    The first ``advance`` trains on no batch, and only restores the saved metrics and loop flags.
+    """
     loop = trainer.fit_loop.epoch_loop
     with contextlib.ExitStack() as until_first:
 
@@ -168,7 +174,10 @@ def second_half_first(trainer: Any, saved: Mapping[str, Any]) -> Iterator[None]:
 
 
 class Progress:
-    """The counters of a trainer's loops. Lightning's own way to load them guesses at which hook they were saved."""
+    """Saves and restores the progress counters of a trainer's loops.
+
+    Lightning's own loading is not used, because it guesses in which hook the counters were saved.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._validation = trainer.fit_loop.epoch_loop.val_loop
@@ -178,14 +187,14 @@ class Progress:
             self._places[path] = functools.reduce(getattr, owners, trainer), name
 
     def packed(self) -> dict[str, Any]:
-        """As plain data."""
+        """Returns the progress counters as plain data."""
         values = {path: getattr(*place) for path, place in self._places.items()}
         checkpoint = values["_checkpoint_connector._ckpt_path"]
         validated = dict(self._validation._seen_batches_per_dataloader)
         return values | {"_checkpoint_connector._ckpt_path": checkpoint and str(checkpoint), "validated": validated}
 
     def load(self, packed: Mapping[str, Any]) -> None:
-        """Takes them over."""
+        """Restores the progress counters from a result of `packed`."""
         for path in self._places.keys() & packed.keys():
             setattr(*self._places[path], packed[path])
         self._validation._seen_batches_per_dataloader.clear()
@@ -201,16 +210,16 @@ def _counters(owner: Any, path: str) -> Iterator[tuple[str, tuple[Any, str]]]:
 
 
 def trained_batches(trainer: Any) -> tuple[int, int]:
-    """The batches that a training has done: in all epochs, and in the present one.
+    """Returns the number of batches trained in total and in the current epoch.
 
-    Lightning's own count is right in each checkpoint, also if another callback has written it.
+    Lightning's own count is correct in every checkpoint, even one written by another callback.
     """
     progress = trainer.fit_loop.epoch_loop.batch_progress
     return progress.total.processed, 0 if progress.is_last_batch else progress.current.processed
 
 
 def set_trained_batches(trainer: Any, in_epoch: int) -> None:
-    """Makes the next batch that with this number in its epoch."""
+    """Sets the current epoch's batch counters, so that the next batch has the index ``in_epoch``."""
     counts = vars(trainer.fit_loop.epoch_loop.batch_progress.current)
     counts.update(dict.fromkeys(counts, in_epoch))
 
@@ -221,9 +230,9 @@ def next_batch_index(trainer: Any) -> int:
 
 
 def leave_finished_epoch(trainer: Any) -> None:
-    """If a callback has written the checkpoint after the last batch of an epoch, the next one begins as any other.
+    """Starts the next epoch normally if a callback wrote the loaded checkpoint after an epoch's last batch.
 
-    Lightning would go on as in the middle of an epoch, and not call ``on_train_epoch_start``.
+    Lightning would otherwise resume as if mid-epoch, and skip ``on_train_epoch_start``.
     """
     loop = trainer.fit_loop.epoch_loop
     if loop.restarted_on_train_batch_end and loop.batch_progress.is_last_batch:
@@ -246,7 +255,7 @@ def holders_of(trainer: Any) -> dict[str, Holder]:
 
 
 def optimizers_of(trainer: Any) -> list[Any]:
-    """Without that which Lightning makes for a module that has none."""
+    """Returns the trainer's optimizers, except the placeholder that Lightning creates for a module without any."""
     return [optimizer for optimizer in trainer.optimizers if type(optimizer).__name__ != "_MockOptimizer"]
 
 
@@ -262,7 +271,7 @@ def own_attributes_of_module(trainer: Any) -> set[str]:
 
 
 def fetcher_of(trainer: Any) -> Any:
-    """The trainer's part that has its loaders. There is another one when it has made the loaders again."""
+    """Returns the trainer's data fetcher, which holds its loaders and is replaced when they are reloaded."""
     return trainer.fit_loop._data_fetcher
 
 
@@ -274,17 +283,17 @@ def set_fetched(trainer: Any, count: int) -> None:
 
 
 def loops_with_loaders(trainer: Any) -> dict[str, Any]:
-    """By name, the loops whose ``setup_data`` asks the script for loaders."""
+    """Returns the training and validation loops by name. Their ``setup_data`` gets the loaders from the script."""
     return {"training": trainer.fit_loop, "validation": trainer.fit_loop.epoch_loop.val_loop}
 
 
 def combined_loader_of(loop: Any) -> Any:
-    """What has all loaders of one of these loops; None until it has asked for them."""
+    """Returns the ``CombinedLoader`` of a training or validation loop, or None before its data is set up."""
     return loop._combined_loader
 
 
 def make_loaders(trainer: Any, loop: Any, epoch: int) -> None:
-    """Has one of these loops ask for its loaders as it did in an earlier epoch."""
+    """Makes a training or validation loop recreate its loaders as it did in ``epoch``."""
     with replaced(trainer.fit_loop.epoch_progress.current, processed=epoch, completed=epoch):
         loop._combined_loader, trainer.validating = None, loop is not trainer.fit_loop
         loop.setup_data()
@@ -292,7 +301,7 @@ def make_loaders(trainer: Any, loop: Any, epoch: int) -> None:
 
 
 def sampler_inside(wrapper: Any) -> Any:
-    """The script's sampler, if this is Lightning's DistributedSampler around one."""
+    """Returns the script's sampler if ``wrapper`` is Lightning's distributed wrapper around it, otherwise None."""
     return getattr(getattr(wrapper, "dataset", None), "_sampler", None)
 
 
@@ -312,7 +321,7 @@ def set_version(logger: Any, version: int) -> None:
 
 
 def open_without_deleting(trainer: Any, logger: Any) -> Any:
-    """The writer of a CSVLogger. It would delete the rows of the earlier processes."""
+    """Returns a CSVLogger's writer, without letting it delete the rows that earlier processes wrote."""
     kind = package_of(trainer).loggers.csv_logs.ExperimentWriter
     with replaced(kind, _check_log_dir_exists=lambda _: None):
         return logger.experiment
@@ -322,9 +331,9 @@ def open_without_deleting(trainer: Any, logger: Any) -> Any:
 
 
 def logged_metrics(trainer: Any) -> dict[str, Any]:
-    """The last value of each metric and the sums of the present epoch, as tensors and plain data. Nothing is copied.
+    """Returns each metric's last value and the current epoch's accumulators, as uncopied tensors and plain data.
 
-    Lightning's checkpoints leave them out, but ReduceLROnPlateau, EarlyStopping and ModelCheckpoint decide by them.
+    Lightning's checkpoints omit these values, but ReduceLROnPlateau, EarlyStopping and ModelCheckpoint depend on them.
     """
     results = [result for result in trainer.fit_loop.epoch_loop._results.values() if not result.has_reset]
     # A process group of the script can't be saved.

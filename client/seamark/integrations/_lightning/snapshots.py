@@ -1,8 +1,8 @@
 """Snapshots in the loop of Lightning's ``Trainer``.
 
-A snapshot is from the begin of a step, when the validation, the checkpoints and the end of the epoch before it are
-done. So a fault in one of these repeats that step. After a fault, the trainer begins as it did the first time, starts
-the interrupted epoch, and gets its state when it asks for the first batch.
+Snapshots are taken at the start of a step, after the previous step's validation, checkpoints and end-of-epoch hooks. A
+failure in any of those therefore repeats the previous step. On resume, the trainer starts as it did the first time,
+enters the interrupted epoch, and gets its state when it fetches the first batch.
 """
 
 from __future__ import annotations
@@ -39,24 +39,24 @@ from seamark.integrations.runs.directory import saved_at
 from seamark.integrations.runs.names import DIRECTORY
 
 OLDEST, NEWEST = (2, 5), (2, 6)
-"""The releases between which this module is tested."""
+"""The oldest and newest Lightning versions that this module is tested with."""
 STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
 PRECISIONS = ("Precision", "MixedPrecision", "HalfPrecision", "DoublePrecision", "FSDPPrecision")
 REFUSED = {
-    "StochasticWeightAveraging": "replaces the schedule in the training: use WeightAveraging",
-    "ModelPruning": "replaces weights in the training",
+    "StochasticWeightAveraging": "replaces the LR scheduler during training: use WeightAveraging",
+    "ModelPruning": "replaces weights during training",
     "BatchSizeFinder": "makes trial runs",
     "LearningRateFinder": "makes trial runs",
 }
 ONLY_SHOW = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor")
-"""What these callbacks have belongs to their process."""
+"""Callbacks that only display or monitor. Their state is process-local and is not saved."""
 
 _fitting: list[Any] = []
-"""The trainers that fit now. One that a callback of another one runs is a part of that one's step."""
+"""The trainers that are currently fitting. A trainer run by another trainer's callback is part of the outer step."""
 
 
 def attach() -> None:
-    """From now on, ``Trainer.fit`` takes snapshots if the job or a callback asks for them."""
+    """Patches ``Trainer.fit`` to take snapshots under ``--auto-resume`` or with the ``AutoResume`` callback."""
     inside.around_each_fit(_resuming)
 
 
@@ -83,7 +83,10 @@ def _resuming(trainer: Any) -> Iterator[None]:
 
 
 def _root_of(trainer: Any) -> str:
-    """Where the state belongs. Up to release 0.4.0, that was the working directory for any URL."""
+    """Returns the directory under which the trainer's state is saved, normally ``default_root_dir``.
+
+    Releases up to 0.4.0 used the working directory if ``default_root_dir`` was a URL.
+    """
     root, local = str(trainer.default_root_dir), os.getcwd()
     if not is_url(root):
         return root
@@ -93,7 +96,7 @@ def _root_of(trainer: Any) -> str:
 
 
 def _directory_of_command() -> str:
-    """Many experiments share one ``default_root_dir``, and each has to find its own state."""
+    """Returns a directory name derived from the command line, as many experiments share a ``default_root_dir``."""
     command = repr([os.path.basename(sys.argv[0]), *sys.argv[1:]])
     return f"{DIRECTORY}-{zlib.crc32(command.encode()):08x}"
 
@@ -120,7 +123,10 @@ def why_not(trainer: Any) -> str:
 
 
 def with_own_loading(trainer: Any) -> list[str]:
-    """The classes of the module and the callbacks that take something from a checkpoint, which a snapshot is not."""
+    """Returns the class names of the module and callbacks that define their own ``on_load_checkpoint``.
+
+    That hook is not called when a snapshot is restored.
+    """
     things = (trainer.lightning_module, *trainer.callbacks)
     return [type(thing).__name__ for thing in things if _has_hook(thing, "on_load_checkpoint", inherited=False)]
 
@@ -134,7 +140,10 @@ def _has_callback(trainer: Any, name: str) -> bool:
 
 
 def _has_hook(thing: object, hook: str, *, inherited: bool = True) -> bool:
-    """Whether a hook does something. ``inherited`` is whether one of Lightning's or Seamark's own classes counts."""
+    """Whether ``thing`` implements ``hook``.
+
+    Implementations in Lightning's or Seamark's own classes count only if ``inherited`` is True.
+    """
     method = getattr(thing, hook, None)
     owner, module = getattr(method, "__qualname__", "").partition(".")[0], getattr(method, "__module__", "")
     if not module.startswith(("lightning.", "pytorch_lightning.", "seamark.")):
@@ -143,11 +152,11 @@ def _has_hook(thing: object, hook: str, *, inherited: bool = True) -> bool:
 
 
 class FitLoop:
-    """Connects one call of ``trainer.fit`` with its snapshots. A subclass finds the position in the data.
+    """Takes and restores snapshots during one ``trainer.fit`` call. Subclasses restore the data position.
 
     Args:
-        trainer: has its module and its process group, and is about to fit.
-        training: has the snapshots.
+        trainer: the trainer, with its module and process group set up, which is about to fit.
+        training: manages the snapshots.
     """
 
     def __init__(self, trainer: Any, training: AttachedTraining) -> None:
@@ -155,16 +164,16 @@ class FitLoop:
         self._progress, self._loaders = inside.Progress(trainer), Loaders(trainer)
         self._has_state, self._is_on = training.run.has_state(), False
         self._saved: Mapping[str, Any] | None = None
-        """What `_beside` has returned for the state that was found, until the loop has come to it."""
+        """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
         self._epoch_begin: dict[str, Any] = {}
-        """The random numbers before the hooks at the begin of the present epoch."""
+        """The RNG state before the current epoch's start hooks ran."""
         self._stepped: list[Any] = []
         self._left_out: Any = None
         """The checkpoint that would have been loaded, if the saved state is used in its place."""
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """Around the training."""
+        """Installs the snapshot hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
         # After a validation, FSDP1 keeps whole weights, and would not see that the shards have been loaded.
         is_unchecked = self._has_state and _is_a(trainer.strategy, "FSDPStrategy")
@@ -185,7 +194,7 @@ class FitLoop:
                     callback.on_exception = lambda *_: None
 
     def _next_batch(self) -> Any:
-        """Loads the state if there is one, and takes a snapshot."""
+        """Returns the next batch, after loading any pending state and taking a snapshot if one is due."""
         raise NotImplementedError
 
     # --- the loop ------------------------------------------------------------------------------------------
@@ -259,7 +268,7 @@ class FitLoop:
     def _before_step(self) -> None:
         if self._stepped and list(map(id, self._stepped)) != list(map(id, self._optimizers_and_schedules())):
             self._stepped = []
-            found_trainings.leave_alone("the script has replaced an optimizer or a schedule")
+            found_trainings.leave_alone("the script has replaced an optimizer or an LR scheduler")
             self._training.__exit__(None, None, None)
         self._training.before_step()
 
@@ -321,7 +330,10 @@ class FitLoop:
     def _load_metrics(self, saved: Mapping[str, Any]) -> None:
         inside.restore_metrics(self._trainer, saved)
         if saved["lost"]:
-            tell_user(f"this epoch's sums of {some(saved['lost'], ', ')} begin again, because of their sync_dist_group")
+            tell_user(
+                f"this epoch's accumulated values of {some(saved['lost'], ', ')} are reset on resume, because they "
+                "are logged with a sync_dist_group"
+            )
 
     def _callbacks(self) -> list[Any]:
         return [c for c in self._trainer.callbacks if not _is_a(c, *ONLY_SHOW, "AutoResume", "SeamarkCallback")]
@@ -345,7 +357,7 @@ class FitLoop:
 
 
 def _by_class(things: list[Any]) -> dict[str, Any]:
-    """By the names of their classes, with a number for the second of a class."""
+    """Returns ``things`` keyed by class name. The second and later instances of a class get a numeric suffix."""
     counts, found = Counter[str](), {}
     for thing in things:
         counts[name := type(thing).__name__] += 1
@@ -354,7 +366,7 @@ def _by_class(things: list[Any]) -> dict[str, Any]:
 
 
 class _Fetcher:
-    """Stands for Lightning's fetcher in one ``advance``, which uses only the batch of what it gets."""
+    """A proxy for Lightning's data fetcher during one ``advance``, which uses only the batch of each fetched tuple."""
 
     def __init__(self, fetcher: Any, next_batch: Callable[[], Any]) -> None:
         self._fetcher, self._next_batch = fetcher, next_batch
@@ -367,7 +379,7 @@ class _Fetcher:
 
 
 class AsWithoutSeamark(FitLoop):
-    """For an unchanged script: the batches, the random numbers and the files are those of an undisturbed run."""
+    """The `FitLoop` for unchanged scripts. Batches, RNG state and files match those of an uninterrupted run."""
 
     def __init__(self, trainer: Any, training: AttachedTraining) -> None:
         super().__init__(trainer, training)
@@ -378,7 +390,7 @@ class AsWithoutSeamark(FitLoop):
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """Around the training."""
+        """Installs the snapshot, log and checkpoint hooks in the trainer while the context is active."""
         trainer = self._trainer
         with (
             super().attached(),
@@ -444,20 +456,20 @@ class AsWithoutSeamark(FitLoop):
 
 
 class Seeded(Protocol):
-    """The callback of ``fit``, which gets the order of the samples from its seed."""
+    """The interface of the callback that Seamark's ``fit`` adds, which derives the sample order from a seed."""
 
     def position(self, trainer: Any) -> Any:
-        """Plain data for a snapshot, before the next batch is loaded."""
+        """Returns the data position as plain data for a snapshot. Called before the next batch is loaded."""
 
     def go_to(self, trainer: Any, position: Any, taken: int) -> None:
-        """Leaves out so many batches of the epoch that has just begun."""
+        """Skips the first ``taken`` batches of the epoch that has just started."""
 
     def allows_snapshots(self) -> bool:
         """Whether a new process that loads no checkpoint would have the same seed."""
 
 
 class WithSeeds(FitLoop):
-    """For ``fit``."""
+    """The `FitLoop` for Seamark's ``fit``, in which a `Seeded` callback restores the data position."""
 
     def __init__(self, trainer: Any, training: AttachedTraining, seeded: Seeded, left_out: Any) -> None:
         super().__init__(trainer, training)

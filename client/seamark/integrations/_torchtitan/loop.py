@@ -1,7 +1,7 @@
 """Snapshots in the loop of torchtitan's ``Trainer``, which has no callbacks.
 
-A snapshot is from the begin of a step, when the checkpoint and the validation of the step before are done. So a fault
-in one of these repeats that step, and the trainer then saves and validates as it would have.
+Snapshots are taken at the start of a step, after the previous step's checkpoint and validation. A failure in either
+therefore repeats the previous step, and the trainer then saves and validates as usual.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from seamark.integrations._core.attributes import Holder
 from seamark.integrations._torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
 OF_LOADERS = ("torchtitan.", "torch.utils.data.", "grain.", "datasets.iterable_dataset")
-"""The modules whose objects lead from a loader to the stages of a stream."""
+"""The modules whose objects are traversed to find the stages of a loader's streaming dataset."""
 
 
 @functools.cache
 def attach() -> None:
-    """From now on, ``Trainer.train`` takes snapshots."""
+    """Patches torchtitan's ``Trainer.train`` to take snapshots."""
     original_train = Trainer.train
 
     def train(trainer: Trainer, *arguments: Any, **named: Any) -> Any:
@@ -62,7 +62,7 @@ def why_not(trainer: Trainer) -> str:
     except (AttributeError, TypeError) as error:
         return f"it needs torchtitan {' or '.join(TESTED)}, and this is {VERSION} ({error})"
     reasons = {
-        f"its communication is {parts.communication}": parts.communication != "default",
+        f"its communication mode is {parts.communication}": parts.communication != "default",
         f"its dump_folder can't be used ({(problem := problem_with(str(parts.directory)))})": problem,
         f"it runs on {parts.device.type}": parts.device.type != "cuda",
     }
@@ -70,7 +70,7 @@ def why_not(trainer: Trainer) -> str:
 
 
 class TitanLoop:
-    """Connects one call of ``trainer.train`` with its snapshots."""
+    """Takes and restores snapshots during one call of torchtitan's ``trainer.train``."""
 
     def __init__(self, trainer: Trainer, training: AttachedTraining) -> None:
         self._kind, self._parts, self._training = type(trainer).__name__, Parts(trainer), training
@@ -79,7 +79,7 @@ class TitanLoop:
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """In this block the trainer calls the methods below in place of its own, which they get as an argument."""
+        """Wraps the trainer's methods while the context is active. Each wrapper receives the original method."""
         parts = self._parts
         hooks: list[tuple[Method | None, Callable[..., Any]]] = [
             (parts.load, self._begin),
@@ -163,7 +163,11 @@ class TitanLoop:
         }
 
     def _managed(self) -> list[object]:
-        """torchtitan often runs from a checkout, where its own classes would be taken for those of the script."""
+        """Returns the objects to ignore when saving attributes.
+
+        They include torchtitan's own objects: torchtitan often runs from a checkout, where its classes would be
+        mistaken for the script's.
+        """
         values = [value for thing in self._parts.holders.values() for value in vars(thing).values()]
         own = (value for value in values if type(value).__module__.startswith("torchtitan."))
         return [*(value for value in own if not isinstance(value, torch.nn.Module)), *self._parts.managed]
@@ -173,19 +177,23 @@ class TitanLoop:
         return {"writing": self._last_saved if checkpoints and checkpoints.is_writing() else 0}
 
     def _name_lost_checkpoint(self, step: int) -> None:
-        """One that was being written in the background can't be made again, because the state is a later one."""
+        """Warns if the failure interrupted an asynchronous checkpoint.
+
+        That checkpoint can't be rewritten, because the restored state is from a later step.
+        """
         checkpoints = self._parts.checkpoints
         if step and own_rank() == 0 and checkpoints and checkpoints.newest_step() < step:
             tell_user(
-                f"the training goes on, but the fault has interrupted the write of its checkpoint of step {step}. To "
-                f"get each checkpoint, set {checkpoints.setting}=disabled"
+                f"training resumes, but the fault has interrupted the write of its checkpoint of step {step}. To keep "
+                f"every checkpoint, set {checkpoints.setting}=disabled"
             )
 
     def _name_shuffle_buffer(self) -> None:
         if own_rank() == 0 and has_shuffle_buffer(self._parts.loader):
             tell_user(
-                "the state of a shuffled stream lacks the samples in its buffer, so after a fault the training gets "
-                "other samples, as it does from a checkpoint: to avoid that, load the dataset without streaming"
+                "the state of a shuffled stream lacks the samples in its buffer, so after a fault the run gets other "
+                "samples, as it does when it resumes from a checkpoint: to avoid that, load the dataset without "
+                "streaming"
             )
 
     def _name(self) -> str:
@@ -214,9 +222,10 @@ def _stages_in(thing: object) -> list[object]:
 
 
 def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]:
-    """Until its next sample, a stream that has loaded a position says that it is at its start.
+    """Returns a context in which a streaming dataset reports its restored position right after loading it.
 
-    A loader's workers ask it just then, so after a second fault they would repeat old samples.
+    Unpatched, the dataset reports its start until it yields a sample. A loader's workers query it just then, so they
+    would repeat old samples after a second failure.
     """
     original_load = datasets.IterableDataset.load_state_dict
 
@@ -229,9 +238,10 @@ def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]
 
 @contextlib.contextmanager
 def _rates_staying_tensors(optimizers: list[torch.optim.Optimizer]) -> Iterator[None]:
-    """For a CUDA graph, torchtitan has the learning rates in tensors, but its optimizers save them as numbers.
+    """Keeps tensor learning rates as tensors while the block loads the optimizers' state.
 
-    A graph that is captured with a number would keep that rate for the rest of the training.
+    torchtitan holds learning rates in tensors for CUDA graphs, but its optimizers save them as numbers. A graph
+    captured with a number would keep that rate for the rest of the run.
     """
     before = [[group["lr"] for group in optimizer.param_groups] for optimizer in optimizers]
     yield
@@ -255,7 +265,10 @@ def _position_of(loader: Value) -> Value:
 
 
 def _averages_in(tables: list[Callable[[], dict[Any, Any]]]) -> Value:
-    """torchtitan's own ``state_dict`` would bring offloaded averages to the GPU, which may have no room for them."""
+    """Returns a `Value` that saves and restores the EMA weights in place.
+
+    torchtitan's own ``state_dict`` would bring offloaded averages to the GPU, which may have no room for them.
+    """
 
     def tensors() -> list[torch.Tensor]:
         found = locals_of(tensors_in([list(table().values()) for table in tables]))

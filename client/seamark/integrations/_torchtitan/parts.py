@@ -1,4 +1,4 @@
-"""Where each version of torchtitan has the parts of a trainer. Only this module uses their names.
+"""Locates a trainer's components in each torchtitan version. Only this module uses their attribute names.
 
 All names are looked up before the training begins, so that one which has changed can't end a job later.
 """
@@ -20,7 +20,10 @@ VERSION = getattr(torchtitan, "__version__", "of an unknown version")
 IN_CHECKPOINTS = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
 """The states that torchtitan gives to its checkpointer. A subclass may add others."""
 OF_ONE_PROCESS = {"engine": ("profiler", "loss", "loss_metrics"), "validator": ("_run_eval",)}
-"""By holder, the attributes that 0.4 sets during the training. A new process sets them before it reads them."""
+"""For each holder, the process-local attributes that torchtitan 0.4 sets during training.
+
+They are not saved, because a restarted process sets them before it reads them.
+"""
 PARALLELISMS = {
     "dp_shard": "FSDP2",
     "dp_replicate": "replicas",
@@ -33,21 +36,21 @@ NOT_TESTED = ("dp_replicate", "cp", "ep")
 
 
 class Method(NamedTuple):
-    """One that gets a hook."""
+    """A torchtitan method to wrap with a hook, given by its owner and its name."""
 
     owner: Any
     name: str
 
 
 class Checkpoints:
-    """The checkpointer of a trainer that writes checkpoints.
+    """Wraps the checkpointer of a torchtitan trainer that has checkpointing enabled.
 
     Args:
-        checkpointer: torchtitan's.
-        section: its name in the configuration.
+        checkpointer: torchtitan's checkpointer.
+        section: the name of the checkpointer's section in the configuration.
 
     Attributes:
-        added_states: those that a subclass has given to it, by name.
+        added_states: the extra states that a trainer subclass has registered with the checkpointer, by name.
     """
 
     def __init__(self, checkpointer: Any, section: str) -> None:
@@ -80,8 +83,8 @@ class Parts:
         captured_update: replays the optimizers' step as a CUDA graph, in which none of their hooks runs.
         averages: each returns a table with averages of the weights. The load of a checkpoint replaces these tables.
         holders: the objects whose attributes a subclass may change, by name.
-        managed: what these have that is saved in another way, or that belongs to its process.
-        untested: for each feature that no test has, whether this trainer uses it.
+        managed: attribute values of the holders that are saved in another way, or are process-local.
+        untested: for each untested feature, whether this trainer uses it.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -146,7 +149,7 @@ class Parts:
 
     def _read_loader(self, config: Any, tested: str, repeats: str) -> None:
         name = type(self.loader).__name__
-        self.untested |= {name: name != tested, "data that ends": name == tested and not getattr(config, repeats)}
+        self.untested |= {name: name != tested, "a finite dataset": name == tested and not getattr(config, repeats)}
 
     def _read_state(self, engine: Any, optim: Any, degrees: Any) -> None:
         self.device: torch.device = engine.device

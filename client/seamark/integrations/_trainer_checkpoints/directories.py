@@ -1,7 +1,7 @@
-"""Gives each training of a job checkpoints of its own, also if the script names one directory for all, as a sweep may.
+"""Gives each training run of a job its own checkpoint directory, even if the script reuses one, as in a sweep.
 
-A training is known by its place in the script: the wrapped call, and the trainings before it in that call. The first
-one that names a directory gets it, and later ones get ``training-2``, ``training-3`` and so on inside it.
+A run is identified by its position in the script: the wrapped call, and the number of runs before it in that call. The
+first run to name a directory uses it. Later runs use ``training-2``, ``training-3`` and so on inside it.
 """
 
 from __future__ import annotations
@@ -18,25 +18,28 @@ from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations._trainer_checkpoints.first_checkpoint import has_restarted
 
 LIST = "trainings.txt"
-"""The job's name, then its trainings in this directory. A replacement leaves out calls, so it can't count them."""
+"""The file that lists the job's name, followed by the job's runs in this directory.
+
+A replacement worker skips earlier calls, so it can't count the runs itself.
+"""
 
 _LABEL = new_job_label()
 
 _named: set[Path] = set()
-"""The lists that this process has used. In a job that has not restarted, any other is from an earlier job."""
+"""The `LIST` files that this process has used. Unless the job has restarted, any other is from an earlier job."""
 
 
 def next_training(call: CallWrapper) -> str:
-    """The name of the training that begins now. Each rank calls this once for each training."""
+    """Returns the name of the training run that is starting. Each rank calls it once per run."""
     calls, trainings = call.next_place()
     return f"call {calls + 1}, training {trainings + 1}"
 
 
 def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
-    """Where a training has its checkpoints if the script has named this directory. Only rank 0 calls this.
+    """Returns a run's checkpoint directory, given the directory that the script named. Call it only on rank 0.
 
     Raises:
-        WrongDirectory: another running job uses it.
+        WrongDirectory: another running job uses ``named``.
     """
     unlock_all()
     # After a restart, the lock may still be that of this job's own earlier process.
@@ -56,11 +59,11 @@ def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
     if number == 1:
         return named
     own = named / f"training-{number}"
-    tell_user(f"{named} has the checkpoints of an earlier training of this job, so the next one uses {own}")
+    tell_user(f"{named} has the checkpoints of an earlier training run of this job, so the next one uses {own}")
     return own
 
 
 def tell_of_continuing(step: int, checkpoint: Path) -> None:
-    """Say on the terminal from which step and checkpoint a training continues."""
+    """Tells the user from which step and checkpoint training resumes."""
     report_found(checkpoint.parent, step)
     tell_user(f"the training continues after step {step}, from {checkpoint}")

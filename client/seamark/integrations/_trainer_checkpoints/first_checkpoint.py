@@ -1,10 +1,10 @@
-"""Notices a checkpoint that a script asks for, but that its training would not use.
+"""Detects when a script requests a checkpoint that its run would ignore.
 
-A training begins with the checkpoint that the script gives, and continues after a fault from its own. So rank 0 notes
-beside these with which one it has begun.
+A run starts from the checkpoint that the script passes, but resumes from its own checkpoints after a failure. So rank 0
+records the initial checkpoint next to the run's own.
 
-Many scripts give a checkpoint as soon as there is one. So it is no mistake if they ask for another one after a fault
-than at first.
+Many scripts pass a checkpoint as soon as one exists. Requesting a different checkpoint after a failure is therefore not
+an error.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from seamark.inprocess.call_wrapper import CallWrapper
 
 NOTE = "began-with.txt"
 REFUSED = "refused.txt"
-"""Exists from the error until the next job begins, so that each restart fails like the first start."""
+"""A marker file for a rejected checkpoint. It stays until the next job, so that each restart fails the same way."""
 
 
 def has_restarted(call: CallWrapper) -> bool:
-    """Whether this job has begun before, in this process or in others."""
+    """Whether this job has restarted, either in process or with new processes."""
     return call.state.restarts > 0 or os.environ.get(GENERATION, "0") != "0"
 
 
 def check_first_checkpoint(
     directory: Path, newest: Path | None, given: object, argument: str, *, restarted: bool = False
 ) -> None:
-    """Only rank 0 calls this, before each start.
+    """Records a run's initial checkpoint, or checks ``given`` against it. Call it on rank 0 before each start.
 
     Args:
-        directory: has the training's own checkpoints.
-        newest: the one from which the training continues.
-        given: the checkpoint that the script asks for; None for none.
-        argument: the name with which it does.
-        restarted: the job has begun before.
+        directory: the directory with the run's own checkpoints.
+        newest: the checkpoint from which the run resumes, if any.
+        given: the checkpoint that the script requests, if any.
+        argument: the name of the argument that passes ``given``, for the error message.
+        restarted: whether the job has restarted.
 
     Raises:
-        ValueError: the training continues from ``newest``, and has not begun with ``given``.
+        ValueError: the run would resume from ``newest``, but did not start from ``given``.
     """
     note, refused = directory / NOTE, directory / REFUSED
     if not restarted:
@@ -54,6 +54,6 @@ def check_first_checkpoint(
     if not began_so and (refused.exists() or not restarted):
         refused.touch()
         raise ValueError(
-            f"{argument}={str(given)!r} would not be used: {directory} has a training that did not begin with it. "
-            f"Leave out {argument} to continue from {newest}, or use another directory"
+            f"{argument}={str(given)!r} would not be used: {directory} holds a run that did not start from that "
+            f"checkpoint. Leave out {argument} to continue from {newest}, or use another directory"
         )

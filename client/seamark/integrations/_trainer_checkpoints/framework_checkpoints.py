@@ -20,14 +20,14 @@ def newest_of_trainer(directory: Path) -> Path | None:
     for _, path in sorted(_numbered(directory, OF_TRAINER), reverse=True):
         if _is_complete(path):
             return path
-        log.warning("%s is not complete, and is left out", path)
+        log.warning("%s is not complete, and is skipped", path)
     return None
 
 
 def is_torn(given: object, directory: Path) -> bool:
     """Whether a script asks for a checkpoint in the trainer's own directory that is not complete.
 
-    Many scripts look for the newest one, whatever it has, or give True, with which the trainer does the same.
+    Many scripts pick the newest checkpoint without checking it, or pass True, which makes the trainer do the same.
     """
     own = [path for _, path in _numbered(directory, OF_TRAINER)]
     if given is True:
@@ -36,15 +36,15 @@ def is_torn(given: object, directory: Path) -> bool:
 
 
 def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
-    """Remove the state of a rank's random numbers if the rank was killed while it wrote the file.
+    """Removes a rank's RNG state file if the rank was killed while writing it.
 
-    Each rank writes its own, so one can be torn in a checkpoint that is complete otherwise.
+    Each rank writes its own file, so an otherwise complete checkpoint can contain a truncated one.
     """
     path = checkpoint / f"rng_state_{rank}.pth"
     if path.exists() and not zipfile.is_zipfile(path):
         tell_user(
-            f"a rank's random numbers in {checkpoint} are not complete: it continues with others, so the result may "
-            "differ from that of an undisturbed run"
+            f"an RNG state file in {checkpoint} is truncated. Its rank resumes with a different RNG state, so the "
+            "result may differ from that of an undisturbed run"
         )
         path.unlink()
 
@@ -60,7 +60,7 @@ def newest_of_lightning(directory: Path) -> Path | None:
 
 
 def outdated_of_lightning(directory: Path, keep: int) -> list[Path]:
-    """All checkpoints, also torn ones, that are older than the newest ``keep`` complete ones."""
+    """Returns all checkpoints, including incomplete ones, that are older than the newest ``keep`` complete ones."""
     found = _all_of_lightning(directory)
     kept = of_lightning(directory)[-keep:]
     return found[: found.index(kept[0])] if len(kept) == keep else []

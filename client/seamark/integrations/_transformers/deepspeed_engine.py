@@ -23,7 +23,7 @@ from seamark.integrations._core.attaching import Unsupported, missing_name, refu
 from seamark.integrations._core.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
-"""The releases between which this module is tested."""
+"""The oldest and newest DeepSpeed versions that this module is tested with."""
 
 
 class _Names(NamedTuple):
@@ -43,14 +43,17 @@ NAMES = {
         "fp16_groups", "fp16_partitioned_groups_flat", "fp32_partitioned_groups_flat"
     ),
 }
-"""By the class of the optimizer. Its subclasses, such as that of ZenFlow, have further state."""
+"""The attribute names for each supported ZeRO optimizer class. Subclasses, such as ZenFlow's, have additional state."""
 COUNTERS = {
     "engine": ("global_steps", "global_samples", "micro_steps", "skipped_steps", "_global_grad_norm"),
     "optimizer": ("overflow", "_global_grad_norm"),
     "scaler": ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis"),
     "schedule": ("_last_lr",),
 }
-"""A skipped step logs the norm and the learning rate of the step before."""
+"""The counters to save, by owner.
+
+They include the gradient norm and the learning rate, because a skipped step logs the previous step's values.
+"""
 
 
 class EngineState(NamedTuple):
@@ -64,12 +67,12 @@ class EngineState(NamedTuple):
 def state_of(
     engine: Any, schedule: Any, holders: Mapping[str, Holder], frozen: Collection[torch.Tensor]
 ) -> EngineState:
-    """The state of an engine.
+    """Collects the objects to snapshot for a DeepSpeed engine.
 
     Args:
-        engine: is about to train.
-        schedule: the trainer's own, for the case that the engine has none.
-        holders, frozen: as they would be given to ``begin`` without DeepSpeed.
+        engine: the engine, which is about to train.
+        schedule: the trainer's LR scheduler, used if the engine has none.
+        holders, frozen: the values that ``AttachedTraining.begin`` would get without DeepSpeed.
 
     Raises:
         Unsupported: see `why_not`.
@@ -89,7 +92,7 @@ def state_of(
         weights = thing.parameters() if isinstance(thing, torch.nn.Module) else ()
         is_divided = any(hasattr(weight, "ds_tensor") and id(weight) not in left_out for weight in weights)
         if is_divided or getattr(thing, "param_groups", None) is engine.optimizer.param_groups:
-            raise Unsupported(f"DeepSpeed has divided {name} among the ranks, and a callback or the trainer holds it")
+            raise Unsupported(f"DeepSpeed has sharded {name} across the ranks, and a callback or the trainer holds it")
     return EngineState(objects, own_frozen, left_out)
 
 
@@ -101,9 +104,9 @@ def why_not(engine: Any) -> str:
     if not engine.zero_optimization_stage():
         return "it uses DeepSpeed without ZeRO: set its stage to 1, 2 or 3"
     if kind not in NAMES:
-        return f"Seamark does not know the state of DeepSpeed's {kind}"
+        return f"Seamark can't save the state of DeepSpeed's {kind}"
     if missing := missing_name(engine, _needed(engine)):
-        return f"Seamark does not know DeepSpeed {_version()}, whose engine has no {missing}"
+        return f"Seamark does not support DeepSpeed {_version()}, whose engine has no {missing}"
     inner = type(zero.optimizer).__name__
     offloads = [offload for offload in (engine.zero_offload_optimizer(), engine.zero_offload_param()) if offload]
     reasons = {
@@ -118,7 +121,7 @@ def why_not(engine: Any) -> str:
 
 
 def _needed(engine: Any) -> Iterator[str]:
-    """The names that would otherwise be missed only after a fault, or never."""
+    """Yields the engine attributes to check up front. Their absence would otherwise show only on resume, or never."""
     zero = engine.optimizer
     yield from (*COUNTERS["engine"], *(f"optimizer.{name}" for name in NAMES[type(zero).__name__]))
     if engine.zero_optimization_stage() < 3:
@@ -128,12 +131,12 @@ def _needed(engine: Any) -> Iterator[str]:
 
 
 def name_of(engine: Any) -> str:
-    """For the user."""
+    """Returns the DeepSpeed version and the ZeRO stage, for display to the user."""
     return f"DeepSpeed {_version()} with ZeRO {int(engine.zero_optimization_stage())}"
 
 
 def untested(engine: Any) -> dict[str, bool]:
-    """For each thing that no test has run, whether this engine uses it."""
+    """Maps each untested DeepSpeed feature to whether ``engine`` uses it."""
     zero, inner = engine.config.get("zero_optimization", {}), type(getattr(engine.optimizer, "optimizer", None))
     is_quantized = any(value for key, value in zero.items() if key.startswith("zero_quantized"))
     return {
@@ -146,9 +149,9 @@ def untested(engine: Any) -> dict[str, bool]:
 
 
 def around_updates(before: Callable[[Any], object], after: Callable[[Any], object]) -> None:
-    """From now on, each engine calls these around its update, with something like an optimizer of its master weights.
+    """Patches DeepSpeed to call ``before`` and ``after`` around each update, with an optimizer-like `ZeRO` object.
 
-    The hooks of torch would see a step for each group of parameters.
+    torch's optimizer hooks would see a separate step for each parameter group.
     """
     kind = sys.modules["deepspeed"].DeepSpeedEngine
     update = kind._take_model_step
@@ -176,11 +179,11 @@ class ZeRO(NamedTuple):
     param_groups: list[dict[str, Any]]
     state: Mapping[torch.Tensor, Any]
     unchecked: tuple[str, ...]
-    """The endings of the names of values that a fault changes, as the user is told."""
+    """The name suffixes of values that are not compared, because the user is warned that a failure changes them."""
 
 
 class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
-    """Stands for an engine's optimizer, and has this rank's part of all weights that are not frozen.
+    """A proxy for a DeepSpeed engine's optimizer that saves this rank's shard of all non-frozen weights.
 
     Its groups have no parameters, because DeepSpeed manages their gradients. Each tensor is looked up when it is
     needed, because DeepSpeed replaces some when it loads a checkpoint.
@@ -241,7 +244,7 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """All ranks call this together."""
+        """Restores this rank's weight shards, master weights and optimizer state. All ranks must call it."""
         for name, now in self._division.items():
             if (before := state["division"][name]) != now:
                 raise ValueError(f"DeepSpeed's {name} was {before}, and is {now} now")
@@ -281,7 +284,9 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
 
 
 class _PowersOfBetas:
-    """DeepSpeedCPUAdam multiplies them up in C++, step by step. A new process would use pow(), and get other bits.
+    """Tracks and restores the powers of the betas that DeepSpeedCPUAdam accumulates step by step in C++.
+
+    A restarted process would compute them with pow(), which is not bitwise identical.
 
     Attributes:
         course: the betas, and the first and the last step of their product.
@@ -293,7 +298,7 @@ class _PowersOfBetas:
         optimizer.register_step_post_hook(self._follow)
 
     def repeat(self, betas: list[float], first: int, last: int) -> None:
-        """Makes these steps again, with one number."""
+        """Rebuilds the powers by replaying the steps from ``first`` to ``last`` on one-element tensors."""
         self.course = list(betas), first, last
         tensors = [torch.zeros(1, dtype=torch.float32, device="cpu") for _ in range(4)]
         for step in range(first, last + 1):
@@ -326,7 +331,7 @@ def _lists(zero: Any, field: str) -> list[Any]:
 
 
 def _own(weight: Any) -> torch.Tensor:
-    """What this rank has of a weight. With ZeRO 3, the weight itself is empty, or a copy that was gathered."""
+    """Returns this rank's shard of ``weight``. Under ZeRO 3, the weight itself is empty or a gathered copy."""
     return getattr(weight, "ds_tensor", weight)
 
 

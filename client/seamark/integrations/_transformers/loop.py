@@ -1,7 +1,7 @@
 """Snapshots in the loop of ``transformers.Trainer``. Only this module uses the trainer's private names.
 
-A snapshot is from the begin of a step, when the evaluation and the checkpoint of the step before are done. So a fault
-in one of these repeats that step, and the trainer then evaluates and saves as it would have.
+Snapshots are taken at the start of a step, after the previous step's evaluation and checkpoint. A failure in either
+therefore repeats the previous step, and the trainer then evaluates and saves as usual.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from seamark.integrations._trainer_checkpoints.framework_checkpoints import is_t
 from seamark.integrations._transformers import deepspeed_engine
 
 OLDEST, NEWEST = (5, 3), (5, 27)
-"""The releases between which this module is tested."""
+"""The oldest and newest transformers versions that this module is tested with."""
 EPOCH_ARGUMENTS = {
     "epoch",
     "train_dataloader",
@@ -54,11 +54,11 @@ PROGRESS = (
     "epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step",
     "best_model_checkpoint", "stateful_callbacks",
 )  # fmt: skip
-"""The fields of ``TrainerState`` that a checkpoint sets, but for the history."""
+"""The ``TrainerState`` fields that loading a checkpoint sets, except the log history."""
 INTERVALS = ("logging_steps", "eval_steps", "save_steps")
-"""A checkpoint sets these too, whatever the arguments say."""
+"""The ``TrainerState`` intervals that loading a checkpoint sets, regardless of the training arguments."""
 NOT_TRAINED = ("ref_model", "teacher_model", "reward_model")
-"""TRL's trainers have these models beside their own."""
+"""The attributes in which TRL's trainers hold auxiliary models that they don't train."""
 MANAGED = (
     "model", "model_wrapped", "deepspeed", "optimizer", "lr_scheduler", "state", "control", "train_dataset",
     "eval_dataset", "data_collator", "_eval_dataloaders", "_run_epoch", "_save_checkpoint", "_load_rng_state",
@@ -67,12 +67,13 @@ MANAGED = (
 
 
 class AutoResume(TrainerCallback):  # type: ignore[misc] # transformers has no type for it
-    """Does for one trainer what ``seamark run --auto-resume`` does: ``Trainer(..., callbacks=[AutoResume()])``.
+    """Enables ``seamark run --auto-resume`` for one trainer: ``Trainer(..., callbacks=[AutoResume()])``.
 
-    Under torchrun or plain Python, a new run continues from the state that it writes to ``output_dir``.
+    Under torchrun or plain Python, running the script again resumes from the checkpoints that Seamark writes to
+    ``output_dir``.
 
     Args:
-        keep_frozen: snapshots also have the frozen weights of a PEFT model, for a training that changes them.
+        keep_frozen: if True, snapshots include the frozen weights of a PEFT model. Set it if training modifies them.
     """
 
     def __init__(self, *, keep_frozen: bool = False) -> None:
@@ -82,7 +83,7 @@ class AutoResume(TrainerCallback):  # type: ignore[misc] # transformers has no t
 
 @functools.cache
 def attach() -> None:
-    """From now on, ``Trainer.train`` takes snapshots if the job or a callback asks for them."""
+    """Patches ``Trainer.train`` to take snapshots under ``--auto-resume`` or with the `AutoResume` callback."""
     original_train = Trainer.train
 
     def train(trainer: Trainer, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **named: Any) -> Any:
@@ -99,7 +100,8 @@ def attach() -> None:
                 training = hooks.enter_context(AttachedTraining(trainer.args.output_dir))
                 if is_url(output := trainer.args.output_dir):
                     tell_user(
-                        f"transformers knows no URLs: it writes its own checkpoints to the local folder {Path(output)}"
+                        "transformers does not support URLs: it writes its own checkpoints to the local folder "
+                        f"{Path(output)}"
                     )
                 hooks.enter_context(TrainerLoop(trainer, training, is_named=True).attached())
                 has_snapshot = training.run.prefers_snapshot()
@@ -116,7 +118,7 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
         return f"it needs transformers {wanted}, and this is {transformers.__version__}, which has no {missing}"
     fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
-        "the trials of a search differ from run to run": is_trial,
+        "the trials of a hyperparameter search differ from run to run": is_trial,
         "auto_find_batch_size may choose another size after a fault": trainer.args.auto_find_batch_size,
         "it uses FSDP1: set fsdp_config={'version': 2}": fsdp and getattr(fsdp, "fsdp_version", 1) == 1,
         f"it runs on {trainer.args.device.type}": trainer.args.device.type not in ("cpu", "cuda"),
@@ -142,7 +144,7 @@ def load_weights(trainer: Trainer, checkpoint: str) -> None:
 
 
 def _usable(checkpoint: Any, trainer: Trainer) -> Any:
-    """The checkpoint that the script asks for, or the one before if a fault has left that one half written."""
+    """Returns the requested checkpoint, or the newest complete one if a failure left it partly written."""
     directory = Path(trainer.args.output_dir)
     if checkpoint and trainer.is_world_process_zero():
         newest = newest_of_trainer(directory)
@@ -152,12 +154,12 @@ def _usable(checkpoint: Any, trainer: Trainer) -> Any:
 
 
 class TrainerLoop(TrainerCallback):  # type: ignore[misc]
-    """Connects one call of ``trainer.train`` with its snapshots.
+    """Takes and restores snapshots during one call of ``transformers.Trainer.train``.
 
     Args:
-        trainer: is about to train.
-        training: has the snapshots.
-        is_named: whether the user is told what it is attached to.
+        trainer: the trainer, which is about to train.
+        training: manages the snapshots.
+        is_named: whether to tell the user which trainer auto-resume is attached to.
     """
 
     def __init__(self, trainer: Trainer, training: AttachedTraining, *, is_named: bool) -> None:
@@ -165,15 +167,15 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._history = _History()
         self._is_on = self._has_epoch = False
         self._saved: Mapping[str, Any] | None = None
-        """What `_beside` has returned for the state that was found, until the loop has come to it."""
+        """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
         self._epoch = self._skipped = 0
-        """The present epoch, and the batches that the trainer has left out in it to continue from its checkpoint."""
+        """The current epoch, and how many of its batches the trainer skipped to resume from its own checkpoint."""
         self._until_loaded = contextlib.ExitStack()
         self._began, self._earlier_seconds = time.time(), 0.0
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """In this block it is the last callback of the trainer, and so sees what the others have done."""
+        """Installs the hooks while the context is active. This callback runs last, so it sees the others' changes."""
         trainer, run_epoch, save = self._trainer, self._trainer._run_epoch, self._trainer._save_checkpoint
 
         def save_checkpoint(*arguments: Any, **named: Any) -> None:
@@ -193,7 +195,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     # --- callbacks -----------------------------------------------------------------------------------------
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Called when the model and the optimizer are ready."""
+        """Looks for a saved state and starts tracking, once the model and the optimizer are ready."""
         trainer, training = self._trainer, self._training
         try:
             with refused_together():
@@ -235,7 +237,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 self._load_ended()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        """Called after the step of the optimizer, before the trainer logs, evaluates and saves."""
+        """Marks the step as complete, before the trainer logs, evaluates and saves."""
         if self._is_on and not self._has_epoch:
             self._is_on = False
             found_trainings.leave_alone(f"{type(self._trainer).__name__} has a loop of its own")
@@ -243,11 +245,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._training.after_step()
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
-        """Called for each batch of an evaluation."""
+        """Reports progress to hang detection for each evaluation batch."""
         self._training.ping()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        """Called when the trainer has loaded its best model."""
+        """Keeps the final state. Called after the trainer has loaded its best model."""
         if self._saved is not None:
             self._load(is_last=True)
         self._training.end(is_early=self._trainer.state.global_step < self._trainer.state.max_steps)
@@ -284,7 +286,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 return run_epoch(**given | {"train_dataloader": batches})
 
     def _continue_epoch(self, loader: Any) -> dict[str, Any]:
-        """Begins the interrupted epoch. Returns the arguments with which the trainer counts on from its last step."""
+        """Starts the interrupted epoch. Returns the arguments that make the trainer count on from the saved step."""
         trainer = self._trainer
         self._until_loaded.close()
         handler, idle = trainer.callback_handler, TrainerCallback.on_epoch_begin
@@ -309,7 +311,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     def _speed_metrics(
         self, original: Callable[..., Any], split: str, start_time: float, *more: Any, **named: Any
     ) -> Any:
-        """The trainer divides all steps by this time, so the time before a fault has to count too."""
+        """Adds the training time before a failure to the speed metrics, because the trainer counts all steps."""
         return original(split, start_time - (self._earlier_seconds if split == "train" else 0.0), *more, **named)
 
     # --- the state -----------------------------------------------------------------------------------------
@@ -371,7 +373,10 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         return holders
 
     def _frozen(self) -> list[torch.Tensor]:
-        """The base of a PEFT model, and the models that TRL only asks. A callback that has one may change it."""
+        """Returns the weights that snapshots omit: a PEFT model's base, and TRL's inference-only models.
+
+        An inference-only model that a callback holds is not omitted, because the callback may change it.
+        """
         trainer, callbacks = self._trainer, self._trainer.callback_handler.callbacks
         of_callbacks = {id(value) for callback in callbacks for value in vars(callback).values()}
         others = (getattr(trainer, name, None) for name in NOT_TRAINED)
@@ -408,7 +413,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
 
 class _Loader:
-    """Stands for the trainer's loader in one epoch."""
+    """A proxy for the trainer's data loader that yields the resumable batches of one epoch."""
 
     def __init__(self, loader: Any, batches: Callable[[], Iterator[Any]]) -> None:
         self._loader, self._batches = loader, batches

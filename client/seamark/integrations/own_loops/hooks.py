@@ -1,6 +1,7 @@
-"""What rewritten code calls, and the hooks that rewrite it. This module imports neither torch nor numpy.
+"""The hooks that instrumented loops call, and the import hooks that instrument them.
 
-Until `install` is called, and in any other process or thread, each hook does what the script has written.
+This module imports neither torch nor numpy. Before `install`, and in any other process or thread, each hook behaves
+like the script's original code.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ if TYPE_CHECKING:
     from seamark.integrations.own_loops.tracker import Tracker
 
 cold: set[str] = set()
-"""The sites that have shown that they don't train. They run as they are written."""
+"""The names of the loop sites that turned out not to train. They run without tracking."""
 sites: dict[str, Site] = {}
 optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
-"""All that the process has made."""
+"""All live optimizers that this process has created."""
 
 _script: tuple[int, int] | None = None
 """The process and the thread that run the script, once it has imported torch."""
@@ -50,7 +51,7 @@ def is_compiling() -> bool:
 
 
 def loop(site: str, iterable: Callable[[], Any]) -> Any:
-    """What a ``for`` statement goes through."""
+    """Returns the iterable for an instrumented loop: a tracked one if it may train, otherwise the original."""
     # In a function that the compiler has given up, it may still trace this one.
     if is_compiling():
         return iterable()
@@ -62,7 +63,7 @@ def loop(site: str, iterable: Callable[[], Any]) -> Any:
 
 
 def call(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls what the script means by ``iter`` or ``next``."""
+    """Calls the function that the script names ``iter`` or ``next``, tracking the iterator's position if needed."""
     if is_compiling() or _tracker is None or not _tracker.is_following or not _is_script():
         return function(*arguments)
     return _tracker.iterators.call(function, *arguments)
@@ -95,7 +96,7 @@ def tracker() -> Tracker:
 
 
 def install() -> None:
-    """From now on, the user's modules and the installed ones that may train are rewritten as they are imported."""
+    """Installs the import hooks that instrument the user's modules, and installed modules that may train."""
     loader: Any = importlib.machinery.SourceFileLoader
     get_code = loader.get_code
 
@@ -110,7 +111,7 @@ def install() -> None:
         return with_hooks(code, loader.get_data(loader.path), name)
 
     def get_rewritten_script(*arguments: Any) -> Any:
-        """For ``runpy.run_path``, whose function has other arguments and results in newer releases of Python."""
+        """Instruments a script for ``runpy.run_path``, whose helper's signature varies between Python versions."""
         found = get_script(*arguments)
         code = found if isinstance(found, CodeType) else found[0]
         with contextlib.suppress(OSError), open(code.co_filename, "rb") as file:
@@ -128,7 +129,7 @@ def install() -> None:
 
 
 def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
-    """The rewritten code of one of the user's files, or of an installed module that may train."""
+    """Returns instrumented code for a user's file or an installed module that may train, otherwise ``code``."""
     if is_own := is_users_file(path := code.co_filename):
         RUN.add_source(path, source)
     elif not packages.may_train(code):
@@ -145,7 +146,10 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
 
 
 def begin_script(command: Sequence[str]) -> None:
-    """Call it before a script. The Python programs that it starts get the hooks too, since they may be ranks."""
+    """Opens the run and installs the file hooks, before the script starts.
+
+    Python programs that the script launches also get the hooks, because they may be ranks.
+    """
     RUN.open(command)
     adopt_seed(RUN.seed)
     file_hooks.install()
@@ -156,7 +160,7 @@ def begin_script(command: Sequence[str]) -> None:
 
 @contextlib.contextmanager
 def running_script(command: Sequence[str]) -> Iterator[None]:
-    """Around the script."""
+    """Wraps the script's execution: opens the run first, and exits with an error code if it remains unfinished."""
     begin_script(command)
     try:
         yield
@@ -170,7 +174,7 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
 
 
 def _watch_processes() -> None:
-    """The function of a child of ``multiprocessing`` stands for the script in that process."""
+    """Patches ``multiprocessing`` so that the end of a child's target function counts as the end of the script."""
     module, name = sys.modules["multiprocessing.process"], "_bootstrap"
     run = getattr(module.BaseProcess, name)
 
@@ -187,7 +191,10 @@ def _watch_processes() -> None:
 
 
 def _join_group(store: Any, ranks: int) -> None:
-    """A forked child has no hooks until it makes a process group, so that a loader's workers stay as they are."""
+    """Shares the saved loops with a new process group, and enables the hooks in a forked child.
+
+    The hooks stay off until a child creates a process group, so that DataLoader workers are unaffected.
+    """
     global _script, _tracker
     if _script and _script[0] != os.getpid() and WORKER in os.environ:
         _script, _tracker = (os.getpid(), threading.get_ident()), None
@@ -220,7 +227,7 @@ def _watch_torch() -> None:
                     raise
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
-        """A step that overflows changes the scale and the position in the data, so it counts too."""
+        """Counts ``GradScaler.step`` as an update, as even an overflow changes the scale and the data position."""
         if not is_compiling() and _is_script() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
             before_update(optimizer, (), {})
 
@@ -244,7 +251,7 @@ def _watch_torch() -> None:
 
 
 def _hide_own_frames() -> None:
-    """An error of a loader has the traceback that it has without Seamark."""
+    """Installs an exception hook that hides Seamark's frames, so that a loader's error has its usual traceback."""
     report = sys.excepthook
 
     def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:

@@ -20,13 +20,13 @@ from seamark._torch.group import own_rank
 from seamark._worker.step_hooks import STEP_HOOKS
 
 MOST_ITERATORS = 64
-"""Further ones that are alive at the same time are not followed, and the variables name them."""
+"""The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
 BUSY = 64
-"""An iterator from which one step takes more items than that is only counted."""
+"""The number of items per step beyond which an iterator's items are only counted."""
 
 
 class _Weak:
-    """Stands for an iterator that the script may let go of, after which its workers have to end."""
+    """A weak proxy for an iterator, so that its workers shut down when the script drops it."""
 
     def __init__(self, iterator: Any, when_freed: Callable[[Any], object]) -> None:
         self.get: Callable[[], Any] = lambda: iterator
@@ -46,18 +46,21 @@ class _Items(Epoch[Any]):
 
 
 class _Followed:
-    """One iterator. ``source`` is what the script has made it from, or None."""
+    """A tracked iterator and its position. ``source`` is the iterable that it was created from, or None."""
 
     def __init__(self, source: Any, followed: dict[int, _Followed]) -> None:
         self.source, self._followed = source, followed
         self.items = _Items(self, 0, own_rank(), "next()")
         self.iterator: _Weak | None = None
         self.held: Any = None
-        """The iterator, until the script has it."""
+        """A strong reference to the iterator, kept until it is handed to the script."""
         self.step, self.in_step, self.is_exhausted = 0, 0, False
 
     def position(self) -> Position:
-        """An exhausted iterator only has to come to its end again, with whatever items."""
+        """Returns the iterator's position.
+
+        The item digests of an exhausted iterator are dropped, because it only has to reach its end again on resume.
+        """
         found = self.items.position()
         return found._replace(digests={}, passes=found.passes and (found.passes[0], {})) if self.is_exhausted else found
 
@@ -89,7 +92,7 @@ class ScriptIterators:
         self._followed: dict[int, _Followed] = {}
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls ``iter`` or ``next``."""
+        """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
         first, *others = arguments
         followed = self._followed.get(id(first))
         # What an iterable does to give a batch is a part of that iterable's position.
@@ -135,19 +138,19 @@ class ScriptIterators:
         return len(self._followed) < MOST_ITERATORS
 
     def _drop_unused(self) -> None:
-        """The iterators of lists have no weak references."""
+        """Stops tracking unreferenced iterators that don't support weak references, such as list iterators."""
         for key, followed in list(self._followed.items()):
             # The closure and the argument refer to it too.
             if sys.getrefcount(followed.value) <= 2 and not isinstance(followed.iterator.get, weakref.ref):  # type: ignore[union-attr]
                 del self._followed[key]
 
     def positions(self) -> dict[int, tuple[Any, Any]]:
-        """See ``Iterators``."""
+        """Returns the source and the position of each tracked iterator, by id. See ``Iterators``."""
         self._drop_unused()
         return {key: (each.source, tuple(each.position())) for key, each in list(self._followed.items())}
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
-        """See ``Iterators``."""
+        """Returns an iterator fast-forwarded to ``position``, or ``MISSING`` if there is none. See ``Iterators``."""
         followed = self._followed.get(id(present))
         if source is MISSING or source is None:
             source = followed.source if followed else None

@@ -1,4 +1,4 @@
-"""One execution of a loop of the script, and its position in what it goes through."""
+"""Tracks one execution of a loop in the script, and its position in its iterable."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.own_loops.start import Start
 
 Saved = Mapping[str, Any]
-"""What `Level.packed` returns."""
+"""The saved state of a loop, as returned by `Level.packed`."""
 
 
 class Source:
-    """The expression in a loop's head. It is evaluated again if the way back to a position needs a second try.
+    """The iterable expression in a loop's header. It is reevaluated if fast-forwarding needs a second try.
 
     Attributes:
-        value: its result, once it is evaluated.
-        first_number: the begin of that, if it is a range.
+        value: the result of the expression, once evaluated.
+        first_number: the start of ``value``, if it is a range.
     """
 
     def __init__(self, evaluate: Callable[[], Any]) -> None:
@@ -36,7 +36,7 @@ class Source:
         self.first_number: int | None = None
 
     def prepare(self) -> None:
-        """Evaluates it for the next pass."""
+        """Evaluates the loop's iterable expression for the next pass."""
         value = self._evaluate()
         # A progress bar has the range as its attribute.
         numbers = value if type(value) is range else getattr(value, "__dict__", {}).get("iterable")
@@ -67,20 +67,23 @@ _OF_LOADERS = {"state_dict", "load_state_dict", "use_stateful_dataloader", "data
 
 
 class Level:
-    """One execution.
+    """One execution of a ``for`` or ``while`` loop, at one level of the script's nested loops.
 
     Attributes:
-        number: how often its site had run before, in the present turn of the loop around it or outside of a training.
-        number_in_parent: the first of these, while it is not known whether the loop around it trains.
-        counted: its turns, while these are only counted.
-        start: what the variables led to when it began, if it may become the outermost loop of a training.
-        trains: whether an optimizer of the training has stepped inside of it.
-        entry, top: the small state before its head was evaluated, and before the present turn; None if that was before
-            the first update, so that a new process has it anyway.
-        variables: in place of ``top``, only the small variables. That is enough to repeat the last turn.
-        has_older_variables: whether these are of an earlier turn, because this one was not known to be the last.
-        ended: the training loops inside of the present turn that have ended.
-        saved: while a new process is on its way, what it has to do with this loop.
+        number: how often this loop ran before, within the enclosing training loop's current iteration, or else outside
+            training.
+        number_in_parent: the count within the enclosing iteration, kept until it is known whether the enclosing loop
+            trains.
+        counted: the number of iterations, while they are only counted and not tracked.
+        start: the script's objects when the loop started, if it may become an outermost training loop.
+        trains: whether one of the run's optimizers has stepped inside the loop.
+        entry, top: the small values of the state before the loop's header was evaluated, and before the current
+            iteration. None before the first update, because a restarted process then has the same values anyway.
+        variables: only the small variables, saved instead of ``top``. They suffice to repeat the last iteration.
+        has_older_variables: whether ``variables`` is from an earlier iteration, because the current one was not known
+            to be the last.
+        ended: the saved states of the inner training loops that have finished in the current iteration.
+        saved: the state to fast-forward this loop to, while a restarted process is resuming.
     """
 
     def __init__(self, site: Site, number: int, evaluate: Callable[[], Any]) -> None:
@@ -94,19 +97,19 @@ class Level:
         self.variables: dict[str, Any] | None = None
         self.ended: list[bytes] = []
         self.executions = Counter[str]()
-        """By site, those in the present turn."""
+        """How often each inner loop has run in the current iteration, by site name."""
         self.to_warm: set[str] = set()
         self.saved: Saved | None = None
         self.planned: dict[tuple[str, int], list[Saved]] = {}
-        """By site and number: the loop that the present turn has to come to, and those inside of it."""
+        """The saved inner loops that this iteration must reach, each with its nested loops, by site and number."""
         self.stepped: dict[int, int] = {}
-        """While it counts as a part of one step: by the id of an optimizer, the turn in which that has stepped."""
+        """The iteration in which each optimizer stepped, by id, while this loop counts as part of a single step."""
         self.weights: set[int] = set()
-        """Digests for ``unseen_updates``, since the last update."""
+        """The weight digests that ``unseen_updates`` has collected since the last update."""
         self._yields_optimizers, self._nodes_at_entry = False, autograd_nodes()
 
     def note_first_item(self, item: object) -> None:
-        """Finds out whether the loop goes through optimizers, also by ``zip``, ``enumerate`` or ``items``."""
+        """Detects whether the loop iterates over optimizers, directly or via ``zip``, ``enumerate`` or ``items``."""
         if type(item) is tuple:
             for part in item:
                 self.note_first_item(part)
@@ -115,7 +118,8 @@ class Level:
     def is_part_of_step(self, optimizer: object, parent: Level | None) -> bool:
         """Whether this loop, in which an optimizer is about to step, only applies the updates of a single step.
 
-        Such a loop goes through optimizers, or the forward pass came before it. And no optimizer steps in two turns.
+        Such a loop iterates over optimizers or follows the forward pass, and no optimizer steps in more than one of its
+        iterations.
         """
         follows_forward = parent is not None and parent._nodes_at_entry != self._nodes_at_entry == autograd_nodes()
         # Only the first optimizer decides, because a hook of its step may make nodes too, and on some ranks only.
@@ -129,7 +133,7 @@ class Level:
         return self.stepped.setdefault(id(optimizer), turn) == turn
 
     def packed(self) -> dict[str, Any]:
-        """As plain data. It is a stored format."""
+        """Returns the loop's position and state as plain data. The format is stored in checkpoints."""
         return {
             "site": self.site.name,
             "number": self.number,
@@ -151,7 +155,7 @@ class Level:
             return to_bytes(self.packed() | {"position": tuple(self.items.position()._replace(states={}))})
 
     def go_to(self, saved: Saved, later_state: Callable[[], object]) -> list[Any]:
-        """Leaves out the earlier turns. Returns the item of the saved one, as ``Epoch.go_before_last`` does."""
+        """Skips the completed iterations, and returns the saved iteration's item like ``Epoch.go_before_last``."""
         self.source.first_number, position = saved["first number"], Position(*saved["position"])
         has_other_ranks = position.passes and position.division[0] != world_size()
         if position.states or has_other_ranks:

@@ -8,14 +8,15 @@ from datetime import timedelta
 from seamark._torch.group import default_store, world_size
 
 SIGN_IN_TIMEOUT = timedelta(seconds=30)
-"""How long a rank waits for the first update of the others. If that does not come, it trains without them."""
+"""How long a rank waits for the other ranks' first update. After this timeout, it trains without them."""
 
 
 class Meeting:
-    """Each rank signs in at its first update, by making this object, and attends at the start of its second step.
+    """A rendezvous that determines whether all ranks train in the same loop.
 
-    In between, rank 0 may evaluate or save for a long time. So the ranks wait for one that has signed in as long as
-    they would in a collective.
+    Each rank signs in at its first update by creating this object, and calls `attend` at the start of its second step.
+    In between, rank 0 may evaluate or save for a long time. So ranks wait for a signed-in rank as long as they would in
+    a collective.
     """
 
     def __init__(self, loop: str) -> None:

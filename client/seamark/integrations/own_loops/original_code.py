@@ -1,4 +1,4 @@
-"""Shows the script's functions without hooks to the libraries that read bytecode.
+"""Hides the instrumentation of the script's functions from libraries that read bytecode.
 
 numba compiles it. dill pickles it, and ``datasets`` names the cache of ``map`` by a hash of that pickle.
 """
@@ -15,11 +15,11 @@ from seamark._base.user_code import codes_in
 from seamark.integrations.own_loops.rewriting import HOOKS
 
 BY_FILE: dict[str, CodeType] = {}
-"""The code of each rewritten file, as Python has compiled it."""
+"""The original, uninstrumented code of each rewritten file, by path."""
 
 
 def install() -> None:
-    """Patches these libraries when the script imports them."""
+    """Patches numba and dill when the script imports them."""
     AfterImport("numba.core.bytecode", _patch_numba).install()
     AfterImport("dill._dill", _patch_dill).install()
 

@@ -1,4 +1,4 @@
-"""Gives hooks to the loops in installed packages that may train. This module imports no torch.
+"""Instruments the loops in installed packages that may train. This module does not import torch.
 
 Most modules are ruled out by the bytecode that Python has loaded anyway. The others are rewritten once, and the result
 is cached in the user's cache directory. The package's own files are never written to.
@@ -33,7 +33,7 @@ _with_torch: set[str] = set()
 
 
 def may_train(module: CodeType) -> bool:
-    """Whether an installed module is worth parsing."""
+    """Whether an installed module's bytecode suggests a training loop, so that its source is worth parsing."""
     if (package := package_of(module.co_filename)) in LEFT_ALONE:
         return False
     names = f" {' '.join(module.co_names)} "
@@ -59,7 +59,10 @@ def rewritten(source: bytes, path: str, module: str) -> tuple[CodeType | None, l
 
 
 def _cached(name: object, inputs: bytes, compute: Callable[[], bytes]) -> bytes:
-    """An entry begins with a digest of the inputs and the result, so an outdated or damaged one is replaced."""
+    """Returns the result of ``compute()``, cached in the user's cache directory.
+
+    An entry begins with a digest of the inputs and the result, so an outdated or damaged one is replaced.
+    """
     directory = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "seamark/loops")
     path = directory / hashlib.sha256(ascii(name).encode()).hexdigest()[:32]
     with contextlib.suppress(OSError), path.open("rb") as file:

@@ -1,7 +1,7 @@
-"""Compares a step that a fault has made the ranks repeat with its first time.
+"""Checks that a step repeated after a failure matches its first execution.
 
-Each rank notes a few numbers in its host's memory before the first update after each snapshot. They are evidence and
-no proof: they miss what only matters later, and a step that was interrupted before its update has none.
+Each rank records a few checksums and counters in host memory before the first update after each snapshot. A match is
+not proof: the check misses differences that only matter later, and a step interrupted before its update has no record.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from seamark._worker.notices import some, tell_user
 
 KEPT_STEPS = 8
 LARGEST_COUNTER = 10**9
-"""A larger number is taken for a time or an address."""
+"""The limit for counters that are compared. Larger values are assumed to be timestamps or addresses."""
 
 Marks = dict[str, int]
 
@@ -40,7 +40,10 @@ class ReplayCheck:
         self._marks: dict[int, Marks] = {}
 
     def before_update(self, step: int, optimizer: Any, batch: tuple[object, int], counters: Mapping[str, Any]) -> None:
-        """Notes a step, and warns if it was different the first time. ``batch`` has a loop and a digest."""
+        """Records a step's checksums, and warns if they differ from its first execution.
+
+        ``batch`` holds the loop's site and the digest of the batch.
+        """
         if self._area is None or step in self._marks:
             return
         marks = {name: value for name, value in counters.items() if abs(value) < LARGEST_COUNTER}
@@ -62,7 +65,10 @@ class ReplayCheck:
 
 
 def _gradient_of(optimizer: Any) -> Marks:
-    """A GPU's kernels need not be deterministic, and to read its memory would make the step wait."""
+    """Returns a digest of the optimizer's first gradient, if it is on the CPU.
+
+    GPU gradients are skipped, because kernels may be nondeterministic and reading the result would stall the step.
+    """
     gradient = next((weight.grad for weight in optimizer.param_groups[0]["params"] if weight.grad is not None), None)
     return (
         {"the gradients": digest_of_batch(gradient)} if isinstance(gradient, torch.Tensor) and gradient.is_cpu else {}

@@ -26,19 +26,23 @@ from typing import Any, NamedTuple
 
 HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
-"""The names of functions that are left alone."""
+"""Matches the names of functions whose loops are never instrumented."""
 OF_TRAINING = re.compile("train|optim|step|epoch|fit|backward|grad|loss", re.IGNORECASE)
 MAY_UPDATE = re.compile(r"(^|_)(step|backward|train|training|fit|learn|optimi[sz]e|epoch|(run|one)_(iter|batch))(_|$)")
-"""In an installed package, a loop gets hooks if it calls a function with such a name, or counts epochs. So does a loop
-over steps or batches inside of such a loop."""
+"""Matches function names that suggest a weight update.
+
+In an installed package, a loop is instrumented if it calls such a function or counts epochs. So is a nested loop over
+steps or batches.
+"""
 
 
 class Site(NamedTuple):
-    """A loop in the source.
+    """The location of a loop in the source code.
 
     Attributes:
-        name: has its file, function and head, but no line, so that it outlasts most edits.
-        speaks_of_training: whether a name in it suggests that it may make an optimizer, or do without one.
+        name: the loop's module, function and header. It has no line number, so that it survives most edits.
+        speaks_of_training: whether an identifier in the loop suggests that it may create an optimizer, or train without
+            one.
     """
 
     name: str
@@ -53,7 +57,10 @@ class Site(NamedTuple):
 def rewritten(
     source: bytes | str, path: str, module: str, *, is_installed: bool = False
 ) -> tuple[CodeType | None, list[Site]]:
-    """The code of a file that Python has compiled without an error, and its loops; None if it needs no change."""
+    """Returns the instrumented code of a valid source file and its loop sites.
+
+    The code is None if the file needs no change.
+    """
     with warnings.catch_warnings():
         # Python has shown them already.
         warnings.simplefilter("ignore")
@@ -147,7 +154,10 @@ def _may_update(loop: ast.For | ast.While, calls: Iterable[ast.expr]) -> bool:
 
 
 def _yields_items(function: ast.FunctionDef) -> bool:
-    """A generator that only delegates, and returns a result, is a procedure that can be paused."""
+    """Whether ``function`` is a generator of items.
+
+    A generator that only uses ``yield from`` and returns a result is treated as a pausable procedure instead.
+    """
     if _has(function.body, ast.Yield):
         return True
     results = (node.value for node in ast.walk(function) if isinstance(node, ast.Return))
@@ -174,7 +184,7 @@ def _at(new: Any, old: ast.AST) -> Any:
 
 
 def _has(nodes: Iterable[ast.AST], *kinds: type) -> bool:
-    """Whether there is such a node, outside of inner functions."""
+    """Whether ``nodes`` contain a node of one of the ``kinds``, ignoring nested functions."""
     return any(
         isinstance(node, kinds) or (not isinstance(node, ast.FunctionDef) and _has(ast.iter_child_nodes(node), *kinds))
         for node in nodes

@@ -28,13 +28,13 @@ UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "Deep
 
 
 class Start:
-    """What the script had when a loop began.
+    """The script's models, optimizers and variables at the start of a loop.
 
     Attributes:
-        objects: its models, optimizers and gradient scalers, by the names that the script has for them.
-        built: as in ``RunFingerprint``.
-        frozen: only for the script's first training. A later one may freeze what an earlier one has trained, which a
-            restart need not repeat bit for bit.
+        objects: the models, optimizers and gradient scalers, by their names in the script.
+        built: the value for ``RunFingerprint.built``.
+        frozen: samples of the frozen weights, only for the script's first training loop. A later loop may freeze
+            weights that an earlier one trained, and those need not be bitwise identical after a restart.
     """
 
     def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
@@ -55,7 +55,7 @@ class Start:
         script_handlers.WATCHERS.add(self.baseline)
 
     def has_weights_of(self, optimizer: Any) -> bool:
-        """Whether an optimizer trains something that was there."""
+        """Whether ``optimizer`` updates any parameter that existed when the loop started."""
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
     def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
@@ -78,7 +78,7 @@ class Start:
             raise Unsupported(f"a part of its state can't be saved ({problem})")
         is_known = self.baseline.node_of(optimizer) or any(optimizer is found for _, found in state.state.optimizers())
         if id(optimizer) in self._earlier and not is_known:
-            raise Unsupported(f"no variable of the script leads to its {type(optimizer).__name__}")
+            raise Unsupported(f"no variable of the script refers to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
         state.gradients.updates_in_each_step = True
@@ -110,7 +110,10 @@ class Start:
         return {name + "'" * (name in paths): model for name, model in models.items()}
 
     def _optimizers(self) -> dict[str, Any]:
-        """A wrapper such as Lookahead counts among the variables, unless it is torch's own."""
+        """Returns the script's optimizers by name.
+
+        Wrappers such as Lookahead are saved as ordinary variables instead, unless they are torch's own.
+        """
 
         def is_wrapper(optimizer: Any) -> bool:
             inner = (value for value in attributes_of(optimizer).values() if isinstance(value, torch.optim.Optimizer))

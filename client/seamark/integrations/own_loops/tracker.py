@@ -1,7 +1,7 @@
-"""Follows the loops that run, and finds those that train.
+"""Tracks the script's running loops, and detects which of them train.
 
-A *training* is the outermost loop at whose begin the trained weights were there already. So a loop over epochs is one
-training, and a loop over folds that makes a new model in each turn has several.
+A *training loop* is the outermost loop at whose start the trained weights already existed. So a loop over epochs is one
+training loop, while a loop over folds that creates a new model in each iteration contains several.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.run import RUN
 
 TRIES = 3
-"""A site is cold after so many executions without an update, until an optimizer steps in it."""
+"""The number of executions without an update after which a loop is cold (untracked), until an optimizer steps in it."""
 FAST_TURNS, FAST_SECONDS = 1_000, 0.005
-"""A loop that makes so many turns in this time uses no torch, and goes on by itself."""
+"""A loop that runs ``FAST_TURNS`` iterations in ``FAST_SECONDS`` is assumed not to use torch, and runs untracked."""
 MOST_TRAININGS = 32
 MOST_ENDED = 16
-"""A turn in which more training loops have ended gets no further snapshots inside of it."""
+"""The number of finished inner training loops after which an iteration gets no further snapshots."""
 SINGLE_TURNS = 16
-"""An inner loop that had one iteration so often in a row counts as a part of its parent's step."""
+"""The number of consecutive one-iteration executions after which an inner loop counts as part of its parent's step."""
 UNNOTICED_UPDATES = 3
-"""So many outside of any training say nothing: a script may make them to warm up, or to load a checkpoint."""
-UNEVEN = "a loop has ended on some ranks while the others make further steps"
+"""The number of updates allowed outside a training loop without a warning, as for warm-up or loading a checkpoint."""
+UNEVEN = "a loop has ended on some ranks while the others are still training"
 
 _END: Any = object()
 
@@ -71,10 +71,10 @@ class Tracker:
         self._training: OwnTraining | None = None
         self._last_run: TrainingRun | None = None
         self._executions, self._idle = Counter[str](), Counter[str]()
-        """By site: those outside of a training, and those without an update."""
+        """For each loop site, the number of executions outside training, and the number without an update."""
         self._training_sites: set[str] = set()
         self._parts_of_steps: set[str] = set()
-        """The sites that only go through the optimizers of one step. They stay cold."""
+        """The loop sites that are only part of one step, such as loops over optimizers. They stay untracked."""
         self._reached: set[tuple[str, int]] = set()
         self._given_up: Level | None = None
         self._has_updated = self._has_voted = self._has_told_of_no_loop = False
@@ -83,7 +83,7 @@ class Tracker:
         """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
         self._backward = unseen_updates.BackwardWatch()
         self._around_backward = weakref.WeakSet[Level]()
-        """The loops that ran at the last look of that watch."""
+        """The loops that were running when the ``BackwardWatch`` last checked the weights."""
         self._trained_packages: set[str] = set()
         self._single_turns = Counter[str]()
 
@@ -96,13 +96,13 @@ class Tracker:
 
     @property
     def is_following(self) -> bool:
-        """Whether a loop runs that trains, or still may."""
+        """Whether any running loop trains, or may still turn out to train."""
         return bool(self._levels)
 
     # --- the begin of a loop -------------------------------------------------------------------------------
 
     def enter(self, site: Site, iterable: Callable[[], Any]) -> Any:
-        """What a ``for`` statement goes through."""
+        """Starts tracking a loop if it may train, and returns the iterable that its ``for`` statement uses."""
         if gpu.is_capturing():
             return iterable()
         level = self._inner_level(site, iterable) if self._training else self._outer_level(site, iterable)
@@ -159,7 +159,7 @@ class Tracker:
         return level.number_in_parent
 
     def _plan(self, level: Level, plan: list[Saved]) -> None:
-        """Prepares a level for the first of these saved loops. The others are inside of it."""
+        """Prepares ``level`` to resume from ``plan[0]``. The remaining entries are the loops nested inside it."""
         level.saved = saved = plan[0]
         level.entry, level.top, level.ended, level.trains = saved["entry"], saved["top"], list(saved["ended"]), True
         inner = [[from_bytes(ended) | {"has_ended": True}] for ended in saved["ended"]] + (
@@ -173,7 +173,10 @@ class Tracker:
         self._count_packages(level)
 
     def _count_packages(self, *new: Level) -> None:
-        """A package counts as the script's code while its loop may train, and for good once it has trained."""
+        """Updates the set of installed packages that are treated as user code.
+
+        A package counts as the script's code while its loop may train, and for good once it has trained.
+        """
         levels = [*self._levels, *new]
         self._trained_packages |= {package_of(level.site.file) for level in levels if level.trains}
         packages = {*self._trained_packages, *(package_of(level.site.file) for level in levels)} - {""}
@@ -224,7 +227,10 @@ class Tracker:
             self._leave(level)
 
     def _quick_turns(self, level: Level, following: list[Iterable[Any]]) -> Generator[Any, None, bool]:
-        """Only counts, until the loop trains. Returns whether it needs nothing more."""
+        """Yields and counts items without tracking them, until the loop trains.
+
+        Returns True if the loop needs no further tracking.
+        """
         items, began, executions = level.items.iterator(), time.monotonic(), level.executions
         turns = enumerate(_Taking(items), level.items.taken + 1)
         for level.counted, item in turns:
@@ -264,7 +270,10 @@ class Tracker:
 
     @contextlib.contextmanager
     def _with_other_ranks(self, *passing: type[Exception]) -> Iterator[None]:
-        """Around code with collectives. After an error in it, the training continues without any of them."""
+        """Guards Seamark code that runs collectives.
+
+        After an internal error, training continues without snapshots and their collectives.
+        """
         try:
             with contained(Unsupported, RuntimeError, *passing) as errors, explained():
                 try:
@@ -293,7 +302,10 @@ class Tracker:
             # A generator for the evaluation may begin much later than the training.
             if done > 1 and done.bit_count() == 1 and training.state.variables:
                 own = [id(vars(each.source).get("value")) for each in self._levels]
-                cure = "a position is kept from the script's first next(it) on, or if a loop's head makes the iterator"
+                cure = (
+                    "an iterator's position is saved only from the script's first next(it) on, or if the iterator is "
+                    "created in a loop's header"
+                )
                 with contained():
                     training.state.variables.name_iterators(own, cure, but_unused=True)
         elif level.items.taken > 1 and not level.has_inner:
@@ -365,7 +377,7 @@ class Tracker:
     # --- the training --------------------------------------------------------------------------------------
 
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
-        """Call it before each step of any optimizer, also one that a GradScaler may skip."""
+        """Records a weight update. Call it before every optimizer step, even one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
             if not RUN.trainings:
                 RUN.leave_unprotected()
@@ -442,7 +454,10 @@ class Tracker:
             return
         try:
             if len(RUN.trainings) >= MOST_TRAININGS:
-                raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
+                raise Unsupported(
+                    f"the script has reached the limit of {MOST_TRAININGS} training loops, each of which a restart "
+                    "has to pass through"
+                )
             self._training = OwnTraining(self._levels, owner, optimizer, self.iterators)
         except Exception as error:
             self._given_up = owner
@@ -465,9 +480,9 @@ class Tracker:
             raise Unsupported("")
         if (earlier := RUN.saved_loops) and earlier[-1] not in self._reached:
             raise RestartAbort(
-                f"the saved state in {RUN.directory} does not fit this script: it is of the loop '{earlier[-1][0]}', "
-                f"and the script trains at {training.outermost.site} without having come to that one. Continue with "
-                "the script that has saved it, or remove that directory to start again"
+                f"the saved state in {RUN.directory} does not fit this script: it was saved by the loop "
+                f"'{earlier[-1][0]}', and the script trains at {training.outermost.site} without having reached that "
+                "loop. Continue with the script that has saved it, or remove that directory to start again"
             )
         self._put_last_run_away()
         training.open(is_at_begin=False)
@@ -493,14 +508,14 @@ class Tracker:
     # --- the way back --------------------------------------------------------------------------------------
 
     def _go_back(self, level: Level) -> list[Any]:
-        """Returns the item with which a saved loop goes on; nothing for any other loop."""
+        """Fast-forwards a saved loop, and returns a list with the item to resume at. It is empty for other loops."""
         if self._training is None and level.start and (key := (level.site.name, level.number)) in RUN.saved_loops:
             self._reached.add(key)
             self._put_last_run_away()
             try:
                 self._training = OwnTraining(self._levels, level, None, self.iterators)
             except Unsupported as reason:
-                raise RestartAbort(f"the training in {RUN.directory} can't go on, because {reason}") from None
+                raise RestartAbort(f"the run in {RUN.directory} can't resume, because {reason}") from None
             found_trainings.note_found(is_trainer=False)
             level.trains, self._has_updated = True, False
             if plan := self._training.open(is_at_begin=True):
@@ -527,14 +542,14 @@ class Tracker:
     def _not_passed(self, level: Level) -> str:
         inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
         return (
-            f"the saved state in {RUN.directory} does not fit this script: a turn of the loop at {level.site} has "
-            f"ended without coming to the saved turn of the inner loop{inner}. Continue with the script that has saved "
-            "it, or remove that directory to start again"
+            f"the saved state in {RUN.directory} does not fit this script: an iteration of the loop at {level.site} "
+            f"has ended without reaching the saved iteration of the inner loop{inner}. Continue with the script that "
+            "has saved it, or remove that directory to start again"
         )
 
 
 class _Taking:
-    """Hands out the items of an iterator, on which ``for`` would call ``iter`` a second time."""
+    """Wraps an iterator so that a ``for`` statement does not call its ``__iter__`` a second time."""
 
     def __init__(self, iterator: Iterator[Any]) -> None:
         self._iterator = iterator

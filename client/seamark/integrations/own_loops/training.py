@@ -40,15 +40,17 @@ from seamark.tracking.pending_state import PendingState
 
 
 class OwnTraining:
-    """One outermost loop in which an optimizer steps. All ranks call its methods together, from `open` on.
+    """Snapshots and resumes one outermost custom training loop.
+
+    From `open` on, all ranks must call its methods together.
 
     Args:
-        levels: the loops that run, which the caller keeps up to date.
-        outermost: one of them.
-        optimizer: the one that is about to make its first update; None if the training is to go on.
+        levels: the running loops. The caller keeps this sequence up to date.
+        outermost: the entry of ``levels`` that is the outermost training loop.
+        optimizer: the optimizer that is about to make its first update, or None when resuming.
 
     Raises:
-        Unsupported: it can't have snapshots.
+        Unsupported: the loop can't be snapshotted.
     """
 
     def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators) -> None:
@@ -79,11 +81,14 @@ class OwnTraining:
         return entries(levels=[level.packed() for level in self.levels()]) | by_hand | packed_files()
 
     def have_all_ranks_come(self) -> bool:
-        """Only rank 0 may train a probe, and then no collective must wait for the others."""
+        """Waits for the other ranks, and returns whether all train in this loop.
+
+        A script may train a probe on rank 0 alone, in which case Seamark must not run collectives.
+        """
         return self._meeting is None or self._meeting.attend()
 
     def open(self, *, is_at_begin: bool) -> list[Saved]:
-        """Looks for a saved state. Returns its loops, if there is one."""
+        """Looks for a saved state. Returns its loops, outermost first, or an empty list if there is none."""
         settings, key = StateSettings.read(), (self.outermost.site.name, self.outermost.number)
         self.run = run = TrainingRun(current_call(), FOR_AUTO_RESUME(settings.save_every))
         around = self._levels[: self._levels.index(self.outermost)]
@@ -104,7 +109,7 @@ class OwnTraining:
             recorded.accept(self.start.built | turns, has_state=found is not None)
             self.pending = found and PendingState(found, self.state, run)
             if self.pending and not self.pending.saved.get("levels"):
-                raise does_not_fit(directory, "it is not of a loop of --auto-resume")
+                raise does_not_fit(directory, "it was not saved by a custom loop under --auto-resume")
         self._running.enter_context(run.running(self.state))
         self._replay_check = ReplayCheck(run.training.memory, compares=not run.repeats_bad_step)
         if own_rank() == 0 and self._is_of_earlier_run:
@@ -121,10 +126,10 @@ class OwnTraining:
         return list(self.pending.saved["levels"])
 
     def name(self) -> None:
-        """Tells the user what is protected."""
+        """Tells the user which loop is protected, and where its state is saved."""
         if own_rank() == 0:
             *outer, inner = self.levels()
-            around = f", inside of that at {outer[0].site}" if outer else ""
+            around = f", inside the loop at {outer[0].site}" if outer else ""
             where = urls.relative(RUN.directory)
             tell_user(f"auto-resume is attached to the loop at {inner.site}{around}, and saves to {where}")
 
@@ -136,7 +141,7 @@ class OwnTraining:
         return self.run is not None and self.run.step == self.run.snapshots.last_step
 
     def before_update(self, optimizer: Any, level: Level) -> None:
-        """Call it before each step of an optimizer."""
+        """Runs the `ReplayCheck` if this step started with a snapshot or restore. Call it before each update."""
         if self._replay_check and self.run and self.has_snapshot and not self.pending and self.state.variables:
             self._replay_check.before_update(
                 self.run.step, optimizer, (level.site, level.items.last_digest), self.state.variables.counters()
@@ -162,34 +167,40 @@ class OwnTraining:
         self.run.before_step(self.state)
 
     def vote_on_end(self) -> None:
-        """Call it when a loop has no further item, and an update has followed the last snapshot."""
+        """Completes the current step, and tells the other ranks that this rank's loop has ended.
+
+        Call it when a loop is exhausted and an update has followed the last snapshot.
+        """
         assert self.run is not None
         if self.run.is_in_step:
             self.run.after_step(self.state)
         self.run.vote_on_end()
 
     def moment(self) -> bytes | None:
-        """The small state, for ``Level.entry`` and ``Level.top``."""
+        """Serializes the small values of the current state, for ``Level.entry`` and ``Level.top``."""
         with contained():
             return to_bytes(self.state.moment())
         return None
 
     @timed
     def small_variables(self, *, looks: bool = True) -> dict[str, Any] | None:
-        """Only the variables of that state, for ``Level.variables``."""
+        """Returns the current values of the script's small variables, for ``Level.variables``."""
         with contained():
             return self.state.variables.small(looks=looks) if self.state.variables else None
         return None
 
     @timed
     def before_inner_loop(self, head: Callable[[], Any]) -> bytes | None:
-        """The `moment` before the head of a loop that may train."""
+        """Returns the `moment` to save before the header of an inner loop that may train is evaluated."""
         self._has_new_loop = True
         with self.start.scopes.before_head(head.__code__):
             return self.moment()
 
     def close(self) -> None:
-        """Call it when the outermost loop is left, in whatever way. It waits for other ranks only briefly."""
+        """Stops tracking and releases the state.
+
+        Call it however the outermost loop exits. It waits only briefly for other ranks.
+        """
         if self._meeting and not self.run:
             self._meeting.cancel()
         self._running.close()
@@ -202,7 +213,7 @@ class OwnTraining:
     # --- the way back --------------------------------------------------------------------------------------
 
     def go_back_to(self, moment: bytes | None, variables: Any = None) -> None:
-        """Prepares the code that runs again before the next inner loop."""
+        """Restores the saved ``moment`` or ``variables`` for the code that runs again before the next inner loop."""
         assert self.pending is not None
         if moment or variables:
             RUN.outputs.begin_later_weights(self.pending.saved.get("taken_at", math.inf))
@@ -217,7 +228,7 @@ class OwnTraining:
         self.pending.preview_variables()
 
     def load(self) -> None:
-        """Call it at the top of the saved turn of the innermost loop."""
+        """Loads the full saved state. Call it at the start of the innermost loop's saved iteration."""
         assert self.pending is not None
         assert self.run is not None
         pending, self.pending = self.pending, None

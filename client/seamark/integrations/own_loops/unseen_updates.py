@@ -1,4 +1,4 @@
-"""Notices updates that call no optimizer's hooks: those by hand, of another library's optimizer, or in a CUDA graph."""
+"""Detects weight updates that bypass optimizer hooks: manual updates, non-torch optimizers and CUDA graph replays."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from seamark.integrations.own_loops.packages import LEFT_ALONE
 from seamark.integrations.own_loops.rewriting import Site
 
 TURNS = frozenset({8, 16, 32, 64})
-"""A loop without updates is examined in these turns. One that only loads weights changes each of them once."""
+"""The iterations at which a loop without optimizer steps is checked for weight changes.
+
+Several checks are needed, because a loop that only loads weights also changes each of them once.
+"""
 EACH_PASS_UP_TO, SAMPLED_WEIGHTS = 64, 4
 
 
 class HandUpdates:
-    """Stands for the optimizer of a loop that has none of torch's. Each backward pass then counts as an update.
+    """A stand-in optimizer for a loop that does not use ``torch.optim``. Each backward pass counts as an update.
 
     Attributes:
         site: the name of the loop whose iterations are the steps.
@@ -36,14 +39,17 @@ class HandUpdates:
 
 
 class BackwardWatch:
-    """Tells whether weights change between backward passes. Mere gradients, as for a saliency map, are no training."""
+    """Detects weight changes between backward passes. Gradients alone, as for a saliency map, are not training."""
 
     def __init__(self) -> None:
         self._passes = self.changes = 0
         self._digests: dict[int, int] = {}
 
     def changed_weights(self, outputs: Any, *, has_optimizer: bool) -> list[torch.Tensor] | None:
-        """The weights of a backward pass if they have changed since the last look; None if this one gets no look."""
+        """Returns the weights behind ``outputs`` if they changed since the last check, otherwise an empty list.
+
+        Returns None if this backward pass is not checked.
+        """
         self._passes += 1
         # A look waits for the GPU, so looks become rare.
         if self._passes > EACH_PASS_UP_TO and self._passes % EACH_PASS_UP_TO > 1:
@@ -83,9 +89,9 @@ def place_of_update(*, has_optimizer: bool) -> tuple[str, str]:
     if threading.current_thread() is not threading.main_thread():
         why = "It runs in another thread: train in the main thread"
     elif any(code.co_flags & (inspect.CO_GENERATOR | inspect.CO_COROUTINE) for code, _ in frames):
-        why = "Loops in generators and coroutines get no hooks"
+        why = "Loops in generators and coroutines are not instrumented"
     elif package_of(path) and not is_users_file(path):
-        why = f"{OWN_PACKAGES}={package_of(path)} gives hooks to all loops of that package"
+        why = f"Set {OWN_PACKAGES}={package_of(path)} to instrument all loops of that package"
     elif not has_optimizer:
         why = 'Without torch.optim, the loop must update the weights in place, and have a name such as "step" in it'
     else:
@@ -94,7 +100,7 @@ def place_of_update(*, has_optimizer: bool) -> tuple[str, str]:
 
 
 def tell_of_capture() -> None:
-    """Call it when an optimizer steps while a CUDA graph is captured."""
+    """Warns that ``optimizer.step()`` was captured in a CUDA graph, whose replays get no snapshots."""
     tell_unprotected(
         "a CUDA graph has captured optimizer.step(). Its replays get no snapshots, so a failure repeats all of them. "
         "To protect them, call optimizer.step() outside of the graph"
@@ -102,7 +108,7 @@ def tell_of_capture() -> None:
 
 
 def examine(site: Site, optimizers: Collection[Any], digests: set[int]) -> None:
-    """Adds a digest of the weights to those of the loop's earlier turns, and warns if all of them differ."""
+    """Adds a digest of the weights to ``digests``, and warns if they differed at every checked iteration."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups[:1])
     digests.add(sum(digest_of_batch(next((p for p in group["params"] if p.requires_grad), 0)) for group in groups))
     if len(digests) == len(TURNS):

@@ -36,8 +36,8 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
     """Locks and returns the directory of the run that this job continues; empty if there is none.
 
     Args:
-        name, old_name: the path for this identity, and the one that release 0.4.0 has used for this command.
-        discards: whether what earlier jobs have left in it is deleted.
+        name, old_name: the path for this run's identity, and the path that release 0.4.0 used for this command.
+        discards: whether to delete what earlier jobs left in the directory.
 
     Raises:
         RestartAbort: the record is damaged, or a running job has the same run.
@@ -98,7 +98,10 @@ def create(name: str, job: str) -> str:
 
 @contextlib.contextmanager
 def locking(path: str, job: str) -> Iterator[bool]:
-    """Yields whether no other job has the directory, and then keeps it. No other process gets here during the block."""
+    """Locks a run directory for ``job`` unless another job holds it, and yields whether it was free.
+
+    The job keeps the lock after the block. Only one process at a time can be inside the block.
+    """
     own, is_free = 2 + checksum(job) // 4, True
     if store_at(path):
         yield True
@@ -116,7 +119,7 @@ def locking(path: str, job: str) -> Iterator[bool]:
 
 
 def discard(path: str, record: RunRecord) -> None:
-    """Deletes the record and the states in a directory, unless they are of this job."""
+    """Deletes the run record and the saved states in a directory, unless they belong to this job."""
     events = _events_in(path, tolerates=True)
     if all(event.job != record.job for event in events):
         for training in only(TrainingStarted, events):
@@ -178,7 +181,7 @@ def saved_at(path: str) -> float:
 
 
 def unused_states(own: str, record: RunRecord) -> Iterator[str]:
-    """The directories beside this one in which the same script has left a state, and which no running job has."""
+    """Yields the sibling directories of ``own`` that hold a state of the same script and that no running job uses."""
     parent, folders = os.path.dirname(own), []
     with contextlib.suppress(OSError):
         folders = any_store(parent, 0).listing().folders

@@ -1,6 +1,6 @@
-"""Hooks in Python's and torch's file functions, which ask `Outputs` what to do with each call of the script.
+"""Intercepts the script's calls to Python's and torch's file functions, and lets `Outputs` decide what they do.
 
-``stat``, ``listdir`` and ``scandir`` have hooks only in a process that repeats a set-up.
+``stat``, ``listdir`` and ``scandir`` are intercepted only in a process that reruns the script's setup code.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ WITH_OWN_FILES = (
 """Modules whose file operations are not intercepted, because they keep caches or stores, or memory-map files."""
 WRAPPERS = ("save_unless_protected", "load_first_version")
 DEEPEST = 24
-HIDDEN = "The run has written it after its set-up, so --auto-resume hides it until the training resumes"
+HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
 
 
 def install() -> None:
-    """Call it before the script, and again if the run was opened again."""
+    """Installs the file hooks. Call it before the script starts, and again whenever the run is reopened."""
     hooks: list[tuple[Any, str, Callable[..., Any]]] = [
         (io, "open", _open), (os, "open", _open_descriptor), (os, "mkdir", _make_directory), (os, "symlink", _symlink),
         (os, "remove", _remove), (os, "unlink", _remove), (os, "rmdir", _remove), (shutil, "rmtree", _remove),
@@ -100,7 +100,7 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
 
 
 class _Hook(functools.partial[Any]):
-    """Stands for a builtin function. Unlike a function of Python, it does not become a method in a class."""
+    """A replacement for a builtin function. Like a builtin, it is not bound as a method when stored in a class."""
 
     def __get__(self, *_: object) -> Self:
         return self
@@ -110,7 +110,10 @@ class _Hook(functools.partial[Any]):
 
 
 def _of_script(given: Any, *, follows: bool = True) -> str:
-    """The real path of a hook's argument; empty if the call is of no concern to the run. Call it from the hook."""
+    """Returns the real path of a hook's argument, or an empty string if the run ignores this call.
+
+    Call it directly from the hook, because it inspects the stack.
+    """
     if not isinstance(given, str | os.PathLike) or not RUN.outputs.is_on or os.getpid() != RUN.pid:
         return ""
     is_direct = True
@@ -166,7 +169,7 @@ def _may_hide(names: list[Any]) -> bool:
 
 
 class _Entries(contextlib.ExitStack):
-    """Stands for the result of ``os.scandir``, which can be closed and be used in a ``with`` statement."""
+    """A replacement for the iterator of ``os.scandir`` that also supports ``close`` and the ``with`` statement."""
 
     def __init__(self, entries: Iterator[Any]) -> None:
         super().__init__()
@@ -180,7 +183,10 @@ class _Entries(contextlib.ExitStack):
 
 
 def _may_concern_run(name: str) -> bool:
-    """A quick test, because a set-up may open each file of a data set."""
+    """Whether a file name may be an output or a configuration file.
+
+    The check is cheap, because setup code may open every file of a dataset.
+    """
     return name in RUN.outputs.own_names or (
         name.endswith(CONFIGURATIONS) and len(RUN.sources.checksums) < MOST_SOURCES
     )

@@ -1,4 +1,4 @@
-"""Decides whether a saved state belongs to this run, by what the set-up has read and built."""
+"""Decides whether a saved state belongs to this run, based on what the script's setup code read and built."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ IGNORED_VARIABLE = re.compile(
     r"|PYTHON|KEY|TOKEN|SECRET|PASS",
     re.IGNORECASE,
 )
-"""The environment variables that belong to a job or a host, and those that may have secrets."""
+"""Matches the environment variables that fingerprints omit: those specific to a job or host, and possible secrets."""
 ARGUMENTS, WEIGHTS, OF_TRIAL = "the arguments", "the initial weights", "the trial's "
 
 
 class RunFingerprint(msgspec.Struct):
-    """A training at its start, on rank 0. It is a stored format.
+    """Identifies a run by its configuration on rank 0 when training starts. The format is stored in the run record.
 
     Attributes:
         built: by name, settings as text, and checksums, which begin with "#".
@@ -41,14 +41,20 @@ class RunFingerprint(msgspec.Struct):
 
 
 class RunVerdict(NamedTuple):
-    """``text`` is the difference if the state is of another run, and otherwise a warning or empty."""
+    """The result of comparing two run fingerprints.
+
+    ``text`` lists the differences if the state belongs to another run. Otherwise it is a warning, or empty.
+    """
 
     is_other_run: bool
     text: str
 
 
 def judge(saved: RunFingerprint, now: RunFingerprint) -> RunVerdict:
-    """Compares what both have. An edit or another world size explains any difference but that of a sweep's trial."""
+    """Decides whether two fingerprints belong to the same run, by comparing their common entries.
+
+    An edited file or a different world size explains any difference, except in the parameters of a sweep's trial.
+    """
     built, edited = differing(saved.built, now.built), differing(saved.sources, now.sources)
     variables = [f"the environment variable {name}" for name in differing(saved.variables, now.variables)]
     if ARGUMENTS in edited:
@@ -68,31 +74,35 @@ def judge(saved: RunFingerprint, now: RunFingerprint) -> RunVerdict:
     if built and not is_explained:
         return RunVerdict(
             False,
-            "the script has made other initial weights than at its last start, as with a seed from the clock. The run "
-            "resumes with its saved weights, but other random choices of the set-up, such as a data split, may differ",
+            "the script has created other initial weights than at its last start, for example because its seed is "
+            "time-based. The run resumes with its saved weights, but other random choices in the setup code, such as "
+            "a data split, may differ",
         )
     return RunVerdict(False, "")
 
 
 def differing(saved: Mapping[str, object], now: Mapping[str, object]) -> list[str]:
-    """The names that both have, with different values."""
+    """Returns the keys that are in both mappings but have different values."""
     return [name for name, value in now.items() if saved.get(name, value) != value]
 
 
 class Sources:
-    """Collects two parts of the `RunFingerprint`. Make it before the script changes its environment."""
+    """Collects the ``sources`` and ``variables`` of a `RunFingerprint`.
+
+    Create it before the script changes its environment.
+    """
 
     def __init__(self) -> None:
         self.checksums: dict[str, int] = {}
         self._environ, self._named = dict(os.environ), set[str]()
 
     def add(self, name: str, content: bytes) -> None:
-        """Notes a file when it is read, because the user may edit it for the next job meanwhile."""
+        """Records a file's checksum as soon as it is read, because the user may later edit it for the next job."""
         if name not in self.checksums and len(self.checksums) < MOST_SOURCES:
             self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
             self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
 
     def variables(self, like: RunFingerprint | None = None) -> dict[str, int]:
-        """``RunFingerprint.variables`` for the names in these files, or in another fingerprint."""
+        """Returns checksums of the environment variables named in the recorded files, or in ``like`` if given."""
         named = (name for name in sorted(like.variables if like else self._named) if not IGNORED_VARIABLE.search(name))
         return {name: zlib.crc32(ascii(self._environ.get(name)).encode()) & 0xFFFF for name in named}

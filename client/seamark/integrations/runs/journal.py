@@ -1,8 +1,8 @@
-"""What the earlier attempts of a run have written, and what a set-up that runs again may see and change of that.
+"""Tracks what earlier attempts of a run wrote, and which of those files rerun setup code may see and change.
 
-An *output* is a path that the run has made, and has changed after its set-up. A directory with only a few notes of the
-set-up, such as a copy of the configuration, is one too. A downloaded data set is none, and neither is any file of
-another job. The journal has only writes, so a set-up that scans many files does not make it grow.
+An *output* is a path that the run created, and changed after its setup code. A directory with only a few small text
+files from setup, such as a copy of the configuration, is also an output. Downloaded datasets and other jobs' files are
+not. The journal records only writes, so it does not grow when setup code scans many files.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterator
 from seamark.integrations.runs.record import Event, Marked, Note, Wrote, only
 
 UPDATED = "an optimizer has stepped"
-"""The name of a `Note`."""
+"""The name of the `Note` that is recorded when setup ends and training starts."""
 MOST_NOTES, LARGEST_NOTE, LARGEST_FLAG = 16, 1 << 20, 64
 DAY = re.compile(r"(20\d\d\D?)?\d\d\D?\d\d|\d\d")
 
@@ -29,12 +29,12 @@ def ancestors(path: str) -> Iterator[str]:
 
 
 class Journal:
-    """The writes in some events. ``absolute`` turns a path of the record into one of this host.
+    """An index of the file writes in a run's events. ``absolute`` maps a recorded path to a path on this host.
 
     Attributes:
-        first: by path, its first event.
-        marks: by ``Marked.mark``, the paths that have it.
-        has_updated: whether a set-up has come to its end.
+        first: the first write event of each path.
+        marks: the set of paths for each value of ``Marked.mark``.
+        has_updated: whether any attempt has finished its setup code.
     """
 
     def __init__(self, events: list[Event], absolute: Callable[[str], str] = str) -> None:
@@ -42,7 +42,7 @@ class Journal:
         self.marks = defaultdict[str, set[str]](set)
         self.has_updated = any(note.name == UPDATED for note in only(Note, events))
         self._last_phases: dict[str, int] = {}
-        """By path, when it or anything in it was written last."""
+        """For each path, the latest phase in which it or anything below it was written."""
         for mark in only(Marked, events):
             self.marks[mark.mark].add(absolute(mark.path))
         for event in only(Wrote, events):
@@ -64,7 +64,7 @@ class Journal:
         return self._last_phases.get(path, 0) > phase
 
     def is_log(self, path: str) -> bool:
-        """Whether a file is cut back to the restored step."""
+        """Whether a file is a log, which is truncated to the restored step on resume."""
         return any(path in self.marks[mark] for mark in ("log", "table", "events"))
 
     def outputs(self, phase: int) -> set[str]:
@@ -82,7 +82,7 @@ class Journal:
         return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
 
     def is_note(self, path: str) -> bool:
-        """Whether a path is a small text that the script has only written, or a directory with a few of these."""
+        """Whether a path is a small text file that the script only wrote, or a directory with a few such files."""
         if (event := self.first.get(path)) is None or path in self.marks["input"]:
             return False
         if event.kind != "directory":
@@ -91,7 +91,7 @@ class Journal:
         return len(inside) <= MOST_NOTES and all(map(self.is_note, inside))
 
     def first_name(self, new: Wrote, taken: Collection[str]) -> str:
-        """The path that the first set-up has made in the place of a new one; empty if there is none.
+        """Returns the path from the first attempt that corresponds to a newly named path, or an empty string.
 
         Args:
             new: the event for a path that does not exist.
@@ -113,12 +113,15 @@ class Journal:
         return path if len(alike) == 1 and new.phase == 0 and is_output else ""
 
     def _is_shared_day(self, path: str) -> bool:
-        """Hydra has a directory for each day, which other jobs use too, and in that one for each run."""
+        """Whether ``path`` is a per-day directory, like Hydra's, that jobs share and that has a folder per run."""
         inner = (os.path.basename(other) for other in self.first if os.path.dirname(other) == path)
         return bool(DAY.fullmatch(os.path.basename(path))) and any(re.search(r"\d\d\D?\d\d", name) for name in inner)
 
     def _is_flag(self, path: str) -> bool:
-        """A script that tests its recovery writes a tiny file just before it fails, so that it fails only once."""
+        """Whether ``path`` looks like a marker that the script wrote just before it failed.
+
+        A script that tests its recovery writes a tiny file just before it fails, so that it fails only once.
+        """
         if path not in self._last_writes or self.is_log(path) or not self.first[path].phase % 2:
             return False
         return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG

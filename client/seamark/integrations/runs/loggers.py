@@ -1,4 +1,4 @@
-"""Continues the runs of Weights & Biases, MLflow and TensorBoard, and watches the trials of Optuna.
+"""Resumes Weights & Biases, MLflow and TensorBoard runs, and tracks the current Optuna trial.
 
 An id or a resume setting that the user gives always wins.
 """
@@ -24,7 +24,7 @@ _trials: list[weakref.ref[Any]] = []
 
 
 def install() -> None:
-    """Patches these libraries when the script imports them."""
+    """Patches Weights & Biases, MLflow, TensorBoard and Optuna when the script imports them."""
     patches: dict[str, Callable[[Any], object]] = {
         "wandb": _patch_wandb,
         "mlflow.tracking.client": _patch_mlflow,
@@ -36,7 +36,7 @@ def install() -> None:
 
 
 def parameters_of_trial() -> dict[str, Any]:
-    """What Optuna has suggested in the present trial, if there is one."""
+    """Returns the parameters that Optuna has suggested in the current trial, or an empty dict."""
     return dict(trial.params) if _trials and (trial := _trials[0]()) else {}
 
 
@@ -51,7 +51,7 @@ def _apply(name: str, apply: Callable[[Any], object]) -> None:
 
 
 def _next_run(library: str) -> tuple[str, str | None]:
-    """The name of the note for the run that the script opens now, and the id that it has had."""
+    """Returns the `Note` name for the logger run that the script is opening, and its earlier id, if any."""
     if RUN.pid != os.getpid() or (RUN.outputs.phase % 2 and _counts[library]):
         # A restart skips the earlier iterations of the loop, so the runs that it opens can't be counted.
         return "", None
@@ -88,7 +88,10 @@ def _patch_wandb(wandb: Any) -> None:
 
 
 def _patch_mlflow(module: Any) -> None:
-    """``start_run`` and Lightning's logger call ``create_run`` only if the user has given no id."""
+    """Patches MLflow's ``create_run`` to reopen the earlier attempt's run.
+
+    ``start_run`` and Lightning's logger call ``create_run`` only if the user has given no id.
+    """
     kind, logged = module.MlflowClient, dict[str, dict[str, str]]()
     create, log_one, log_many = kind.create_run, kind.log_param, kind.log_batch
 
@@ -120,7 +123,10 @@ def _patch_mlflow(module: Any) -> None:
 
 
 def _patch_tensorboard(module: Any) -> None:
-    """An event file is cut back like a log. ``purge_step`` would not do: tags count in steps, epochs or samples."""
+    """Patches TensorBoard so that event files are truncated on resume, like other logs.
+
+    ``purge_step`` would not work, because different tags may count in steps, epochs or samples.
+    """
     kind, add = module.EventFileWriter, module.EventFileWriter.add_event
 
     def add_event(writer: Any, event: Any) -> None:

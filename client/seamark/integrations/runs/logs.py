@@ -1,7 +1,7 @@
-"""Cuts the script's logs back to the step that a restart restores, so that each step is in them once.
+"""Truncates the script's logs to the restored step, so that each step appears in them once.
 
-A log that is opened with "w" would lose its lines, so it is opened for appending until the training resumes. A log that
-is opened with "a" may have lines of other jobs too. So each write notes the `Tail`, and no other bytes are ever cut.
+A log opened with "w" would lose its lines, so it is opened for appending until training resumes. A log opened with "a"
+may also contain lines from other jobs. So each write updates the file's `Tail`, and no bytes outside it are removed.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ class Tail(NamedTuple):
     end: int
 
     def after_write(self, size: int, count: int, now: float) -> Tail:
-        """The tail once so many bytes follow the present size of the file."""
+        """Returns the tail after ``count`` bytes are appended to a file of ``size`` bytes."""
         return self._replace(at=now, start=self.start if self.start <= size <= self.end else size, end=size + count)
 
     def covers(self, start: int, size: int) -> bool:
-        """Whether all bytes from a position on are the rank's own."""
+        """Whether this rank wrote all bytes from ``start`` to the end of a file of ``size`` bytes."""
         return self.start <= start <= size <= self.end
 
 
 class Tails:
-    """Keeps the tails in the host's memory and beside the record. An outdated one only prevents a cut."""
+    """Stores each log's `Tail` in host memory and next to the run record. A stale tail only prevents truncation."""
 
     def __init__(self, record: RunRecord) -> None:
         self._record, self._known, self._has_disk = record, dict[str, Tail](), False
@@ -71,7 +71,7 @@ class Tails:
         return self._known.get(path)
 
     def before_write(self, path: str, size: int, count: int) -> None:
-        """Notes a write. A kill may come before it, which is why a file may be shorter than its tail says."""
+        """Records an upcoming write. The process may be killed first, so a file can be shorter than its tail says."""
         tail = self.get(path) or Tail(0, checksum(self._record.portable(path)), 0, size, size, size)
         self._known[path] = tail = tail.after_write(size, count, time.time())._replace(rank=self._record.rank)
         for table, at in self._places(tail.file):
@@ -86,10 +86,10 @@ class Tails:
 
 
 class Logs:
-    """The logs of this process. A failing log never ends the training.
+    """Tracks and truncates the log files of this process. An I/O error in doing so never stops training.
 
     Args:
-        note_write: adds to the record that the present phase writes a file.
+        note_write: records in the run record that the current phase writes a file.
     """
 
     def __init__(self, record: RunRecord, journal: Journal, note_write: Callable[[str], None]) -> None:
@@ -104,12 +104,12 @@ class Logs:
         """The size of each file before the code that runs again has opened it."""
 
     def spare(self, path: str) -> None:
-        """Call it before code that runs again opens a log."""
+        """Remembers a log's current size. Call it before code that is rerun on resume opens the log."""
         with contextlib.suppress(OSError):
             self._spared.setdefault(path, os.path.getsize(path))
 
     def add_file(self, path: str, mode: str, file: Any, *, is_new: bool) -> None:
-        """Call it when the script has opened a file that may be a log."""
+        """Starts tracking a file that the script has just opened and that may be a log."""
         is_known = path in self._truncated or path in self._appended
         has_room = is_known or len(self._truncated) + len(self._appended) < MOST_FILES
         if not has_room or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
@@ -126,7 +126,7 @@ class Logs:
             self._follow_writes(path, getattr(buffer, "raw", buffer))
 
     def add_event_file(self, path: str, writer: Any) -> None:
-        """Call it when TensorBoard has begun a file. No other process writes that."""
+        """Starts tracking a new TensorBoard event file, which no other process writes to."""
         self._open[path] = writer
         self._note_write(path)
         self._mark(path, "events")
@@ -137,7 +137,7 @@ class Logs:
             self._note_write(path)
 
     def sizes(self) -> dict[str, int]:
-        """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
+        """Flushes the logs, and returns their sizes by path for ``Metadata.logs``."""
         are_open = self._open_paths()
         for path in are_open & (self._truncated | self._new):
             self._mark(path, "log")
@@ -151,7 +151,7 @@ class Logs:
         return {self._record.portable(path): size for path, size in self._sizes.items()}
 
     def resume(self, saved: Mapping[str, int]) -> None:
-        """Cuts the logs to these results of `sizes`, and names those that may have repeated lines."""
+        """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
         sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
@@ -163,10 +163,15 @@ class Logs:
                 self._note_header(path)
         self._spared.clear()
         if doubled:
-            tell_user(f"the script has begun again, so {some(doubled, ', ')} may have some lines twice")
+            tell_user(
+                f"the script has restarted from the beginning, so {some(doubled, ', ')} may have some lines twice"
+            )
 
     def _note_header(self, path: str) -> None:
-        """A logger that makes its ``csv.writer`` with the first row would write the header once more."""
+        """Remembers a table's header line, so that a second write of it can be dropped.
+
+        A logger that makes its ``csv.writer`` with the first row would write the header once more.
+        """
         if path.endswith((".csv", ".tsv")) and path in self._spared and path in self._open_paths():
             with open(path, "rb") as file:
                 if (header := file.readline()) and not NUMBER.search(header) and header not in file:
@@ -193,7 +198,10 @@ class Logs:
         self._spared.clear()
 
     def _after_header(self, path: str, start: int, end: int) -> int:
-        """Skips a table's first line if this attempt has seen the file, and has therefore not written that again."""
+        """Returns the offset from which to remove a table's old rows.
+
+        The header is kept if this attempt saw the existing file, and therefore did not write a new header.
+        """
         with open(path, "rb") as file:
             first = file.readline()
             file.seek(end)
@@ -202,14 +210,17 @@ class Logs:
         return min(len(first), end) if is_header and is_seen and not NUMBER.search(first) else start
 
     def undo(self) -> None:
-        """Removes what this set-up has appended, because the logs are those of another run."""
+        """Removes what this attempt's setup code appended, after the logs turn out to belong to another run."""
         for path, size in self._spared.items():
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 self._cut_own(path, size)
 
     def _cut_back(self, path: str, size: int | None) -> bool:
-        """Returns whether the file has no repeated lines now. Without a size, it was begun after the snapshot."""
+        """Truncates a log to ``size``, and returns whether it is now free of lines that would be repeated.
+
+        ``size`` is None if the log was started after the snapshot.
+        """
         if path in self._journal.marks["events"]:
             os.unlink(path) if size is None else os.truncate(path, min(size, os.path.getsize(path)))
             return True

@@ -1,4 +1,4 @@
-"""The identity of a run, and names that differ between its starts. These rules are pure."""
+"""Pure functions for a run's identity, and for matching file names that differ between its attempts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from seamark._worker.launched import checksum_of
 
 DIRECTORY = "_seamark"
-"""How the names of Seamark's directories begin. transformers does not upload what begins with an underscore."""
+"""The prefix of Seamark's directory names. transformers does not upload names that start with an underscore."""
 TASK_VARIABLES = (
     "SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "LSB_JOBINDEX", "SGE_TASK_ID", "AWS_BATCH_JOB_ARRAY_INDEX",
     "NNI_TRIAL_JOB_ID",
@@ -33,7 +33,7 @@ def checksum(text: object) -> int:
 
 
 def task_of(environ: Mapping[str, str]) -> list[str]:
-    """What tells an array task or a sweep's trial from the others with the same command."""
+    """Returns the environment entries that distinguish array tasks or sweep trials with the same command."""
     names = (*TASK_VARIABLES, *["WANDB_RUN_ID"] * ("WANDB_SWEEP_ID" in environ))
     return [f"{name}={environ[name]}" for name in names if name in environ]
 
@@ -45,12 +45,12 @@ def identity_of(command: Sequence[str], environ: Mapping[str, str]) -> str:
 
 
 def pattern_of(name: str, host: str = "") -> int:
-    """Equal for names that differ only in times, numbers, hexadecimal ids, and the name of the host."""
+    """Returns a checksum of ``name`` that ignores timestamps, numbers, hexadecimal ids and the host name."""
     return checksum(VARYING.sub("", name.replace(f"_{host}", "") if host else name))
 
 
 def has_time(text: str, since: float, now: float) -> bool:
-    """Whether a text has a date or a time from between these two moments, in one of the usual formats."""
+    """Whether ``text`` contains a date or time, in a common format, that matches ``since`` or ``now``."""
     if not (stamps := [re.sub(r"[\W_Thm]", "", stamp) for stamp in STAMP.findall(text)]):
         return False
     moments = [convert(moment) for moment in (since, now) for convert in (time.localtime, time.gmtime)]
@@ -60,13 +60,13 @@ def has_time(text: str, since: float, now: float) -> bool:
 
 
 def with_stamps(text: str, stamps: Sequence[str]) -> str:
-    """A text with other dates and times. It stays as it is if it has another number of them."""
+    """Replaces the timestamps in ``text`` with ``stamps``. Returns ``text`` unchanged if their counts differ."""
     parts = STAMP.split(text)
     return "".join(map("".join, zip(parts, [*stamps, ""], strict=True))) if len(parts) == len(stamps) + 1 else text
 
 
 def portable(path: str, roots: Mapping[str, str]) -> str:
-    """An absolute path that begins with the name of its root, so that it is valid under another mount point."""
+    """Replaces the root of an absolute path with its name in ``roots``, so that it survives a new mount point."""
     for name, root in roots.items():
         if f"{path}/".startswith(f"{root}/"):
             return name + path.removeprefix(root)

@@ -1,4 +1,4 @@
-"""Records what the script writes, and decides what code that runs again sees and changes of its earlier outputs."""
+"""Records the script's file writes, and controls which earlier outputs rerun code can see and change."""
 
 from __future__ import annotations
 
@@ -21,27 +21,31 @@ from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecor
 from seamark.integrations.runs.versions import FirstReads, Seals
 
 MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
-"""The record has so many paths of each kind from trainings, and again from set-ups. These fill no directory further."""
+"""The limits on recorded paths.
+
+``MOST_PATHS`` applies per kind, separately to training and setup. ``MOST_IN_DIRECTORY`` applies per directory, to setup
+only.
+"""
 RESUMED = "resumed"
-"""The name of the `Note` with which the ranks end the replay of their launcher."""
+"""The name of the `Note` that tells a launcher process that its ranks have resumed, which ends its replay."""
 CLOCK_SLACK = 2.0
-"""Seconds. A file system's clock may be so much coarser."""
+"""The tolerance in seconds for coarse file system timestamps."""
 OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
 
 
 class Outputs:
-    """The files of this process. All paths are real paths.
+    """Records this process's file writes, and protects earlier outputs on resume. All paths are real paths.
 
     Args:
         earlier: the events of the earlier attempts.
-        hides: whether the set-up must not see their outputs. It has to if it needs its own checkpoint.
+        hides: whether to hide their outputs from the setup code. It is False if the script needs its own checkpoint.
 
     Attributes:
-        phase: as in `Wrote`.
-        is_replaying: whether the script repeats code on its way to the saved step.
-        hidden_names, own_names: for quick tests, the last parts of the paths that are hidden or written.
-        links: the new names that this process has linked to earlier ones.
-        own_checkpoints: the outputs of the run that this set-up has loaded.
+        phase: the current phase, as in `Wrote`.
+        is_replaying: whether the script is rerunning code before it reaches the saved step.
+        hidden_names, own_names: the base names of the hidden paths and of the written paths, for fast checks.
+        links: maps each new name that this process has symlinked to the earlier path.
+        own_checkpoints: the run's outputs that the rerun code has loaded as checkpoints.
     """
 
     def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool) -> None:
@@ -69,7 +73,7 @@ class Outputs:
     # --- the phases ----------------------------------------------------------------------------------------
 
     def enter(self, phase: int) -> None:
-        """Call it when a training begins or ends."""
+        """Switches to ``phase``, and updates which outputs are hidden. Call it when a training loop starts or ends."""
         self.phase = phase
         self.stop_hiding()
         self.end_later_weights()
@@ -80,15 +84,15 @@ class Outputs:
             self.hidden_names = set(map(os.path.basename, self._hidden))
 
     def stop_hiding(self) -> None:
-        """Call it when the set-up has come to its training."""
+        """Makes all earlier outputs visible. Call it when the setup code reaches the training loop."""
         self._hidden, self.hidden_names = set(), set()
 
     def begin_later_weights(self, snapshot_at: float) -> None:
-        """Call it before code runs again that had other weights the first time."""
+        """Marks the start of code that is rerun with later weights than it had the first time."""
         self._snapshot_at, self._later_weights_since = snapshot_at, self._later_weights_since or time.time()
 
     def end_later_weights(self) -> None:
-        """Names the files that this code has written."""
+        """Warns about the files written since `begin_later_weights`."""
         since, self._later_weights_since = self._later_weights_since, 0.0
         rewritten, self._rewritten = self._rewritten, []
         for directory in {os.getcwd(), *self._made_again} if since else ():
@@ -97,20 +101,27 @@ class Outputs:
                 rewritten += [entry.path for entry in unseen if entry.stat().st_mtime > since]
         if rewritten := list(dict.fromkeys(filter(os.path.exists, rewritten))):
             tell_user(
-                f"code that has run again with later weights than the first time has written {some(rewritten, ', ')}"
+                "on resume, code ran again with later weights than the first time, and has written "
+                f"{some(rewritten, ', ')}"
             )
 
     def resume(self, sizes: Mapping[str, int]) -> None:
-        """Call it when the newest training gets its state, with ``Metadata.logs``."""
+        """Ends the replay, and truncates the logs to ``sizes``, the saved ``Metadata.logs``.
+
+        Call it when the latest training loop is restored.
+        """
         own = (path for path in self._existing if self.journal.first[path].rank == self._record.rank)
         # Another rank may have resumed sooner, and removed its own files.
         if lost := [path for path in own if not os.path.lexists(path) and path not in self._removed]:
-            tell_user(f"{some(lost, ', ')} disappeared while the set-up ran again: Seamark can't stop a call of rm")
+            tell_user(
+                f"{some(lost, ', ')} disappeared while the setup code ran again on resume: Seamark can't intercept "
+                "external commands such as rm"
+            )
         self.end_replay()
         self.logs.resume(sizes)
 
     def start_over(self, *, is_protected: bool = True) -> None:
-        """Call it when the first training has no state, or gets no snapshots."""
+        """Ends the replay and resets the logs. Call it if the first training loop has no state or is unprotected."""
         if self.is_replaying:
             self.end_replay()
             self.logs.start_over(is_from_start=self._hides and (is_protected or self.journal.has_updated))
@@ -121,7 +132,7 @@ class Outputs:
                 )
 
     def end_replay(self) -> None:
-        """From now on, the script's calls do what they say. A diverted file that is still open becomes the real one."""
+        """Stops hiding and protecting earlier outputs. A diverted file that is still open replaces the real one."""
         self.is_replaying, self._existing = False, []
         self.stop_hiding()
         self.end_later_weights()
@@ -134,18 +145,21 @@ class Outputs:
                     with open(path, "w+b", buffering=0) as real:
                         real.write(scratch.read())
                         os.dup2(real.fileno(), file.fileno(), inheritable=False)
-                    tell_user(f"the script keeps {path} open, and begins it again: it has lost its earlier content")
+                    tell_user(
+                        f"the script has reopened {path} for writing on resume and keeps it open, so the file has "
+                        "lost its earlier content"
+                    )
 
     # --- what the script sees ------------------------------------------------------------------------------
 
     def is_hidden(self, path: str) -> bool:
-        """Whether the set-up has not come to make an output yet, in any process."""
+        """Whether ``path`` is an earlier output that no process's setup code has recreated yet."""
         if path in self._hidden:
             self._follow_others()
         return path in self._hidden
 
     def hidden_in(self, directory: str, entries: list[str]) -> set[str]:
-        """The names that a listing leaves out."""
+        """Returns the entries to omit from a listing of ``directory``."""
         self._follow_others()
         paths = {os.path.join(directory, name) for name in self.hidden_names.intersection(entries)} & self._hidden
         made = {path for path in paths if os.path.isdir(path) and self.journal.first[path].phase == self.phase}
@@ -161,19 +175,22 @@ class Outputs:
         return own | set(map(os.path.basename, paths))
 
     def first_version(self, path: str) -> str:
-        """For a read after a training: the file that stands for an output which the run has replaced; or empty."""
+        """Returns the preserved copy of an output that was read after a training loop and replaced later.
+
+        Returns an empty string if ``path`` itself should be read.
+        """
         is_after_training = self.phase and not self.phase % 2 and self.is_own(path) and not self.is_hidden(path)
         return self.first_reads.before_read(path, self.phase) if is_after_training else ""
 
     def before_load(self, path: str) -> None:
-        """Call it when the script loads a checkpoint."""
+        """Records that rerun code loads a checkpoint from a later phase. After the initial setup, it also warns."""
         if not self.is_replaying or self.is_hidden(path) or not self.journal.is_changed_after(path, self.phase):
             return
         self.own_checkpoints.append(path)
         if self.phase:
             tell_user(
-                f"code that runs again has loaded {path}, which a later training has overwritten, so its result may "
-                "differ from that of an undisturbed run: give each training its own file"
+                f"code that runs again on resume has loaded {path}, which a later training loop has overwritten, so "
+                "its result may differ from that of an undisturbed run: give each training loop its own file"
             )
 
     # --- what the script changes ---------------------------------------------------------------------------
@@ -212,7 +229,7 @@ class Outputs:
         return file
 
     def make_again(self, path: str) -> bool:
-        """Shows an output and its directories. Returns whether the script has made it only in an earlier attempt."""
+        """Unhides an output and its parents. Returns whether only an earlier attempt has created it so far."""
         first, is_known = self.journal.first.get(path), path in self._made_again
         for each in (path, *ancestors(path)) if self.journal.first else ():
             if each in self.journal.first:
@@ -223,7 +240,7 @@ class Outputs:
         return first is not None and first.is_new and not is_known
 
     def link_to_first(self, path: str, kind: Kind) -> bool:
-        """Makes a new name a link, if the first set-up has made the same thing under another name."""
+        """Symlinks ``path`` to the output that the first attempt created under another name. Returns whether it did."""
         if not self.is_replaying or self.phase % 2 or path in self.journal.first or os.path.lexists(path):
             return False
         first = self.journal.first_name(self._event(path, kind, is_new=True), self._made_again)
@@ -233,22 +250,28 @@ class Outputs:
         return os.path.exists(first) and self.link(path, first)
 
     def link(self, path: str, first: str) -> bool:
-        """Returns whether a name leads to an earlier one now."""
+        """Creates ``path`` as a symlink to the earlier output ``first``, and returns whether that succeeded."""
         try:
             os.symlink(os.path.relpath(first, os.path.dirname(path)), path)
         except (FileExistsError, FileNotFoundError):
             return False
         except OSError as error:
-            tell_user(f"the run's earlier output is in {first}, and its new one in {path}: no link ({error.strerror})")
+            tell_user(
+                f"the run's earlier output is in {first}, and its new output in {path}, because no symlink could be "
+                f"created ({error.strerror})"
+            )
             return False
         self.links[path] = first
         self._record.add(self._event(path, "link", is_new=True))
         self.make_again(first)
-        tell_user(f"the run keeps its output in {os.path.relpath(first)}. Until it ends, each new name is a link to it")
+        tell_user(
+            f"the run keeps its output in {os.path.relpath(first)}. Until the run ends, each new name that the script "
+            "gives this output is a symlink to that path"
+        )
         return True
 
     def is_link(self, path: str) -> bool:
-        """Whether Seamark has made a path in the place of the script."""
+        """Whether ``path`` is a symlink that Seamark created instead of the script's file or directory."""
         return path in self.links or (path in self.journal.first and self.journal.first[path].kind == "link")
 
     def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
@@ -275,13 +298,16 @@ class Outputs:
         return path in self._written or path in self.journal.first
 
     def add_input(self, path: str) -> None:
-        """Records that the set-up reads a file. If it has written that too, it is a download or a cache."""
+        """Marks a file that the setup code wrote and now reads as an input, such as a download or a cache."""
         if self._written.get(path) == self.phase and path not in self._noted and not self.phase % 2:
             self._noted.add(path)
             self._record.add(Marked(self._record.portable(path), "input"))
 
     def before_removal(self, path: str) -> bool:
-        """Returns whether a repeated step removes an old checkpoint a second time, which must be no error."""
+        """Records that the script removes ``path``, and returns whether to skip the removal.
+
+        A repeated step may remove an old checkpoint a second time, which must not fail.
+        """
         pattern = names.pattern_of(self._record.portable(path))
         is_again = self.phase % 2 == 1 and pattern in self._removals and path not in self._removed
         if not os.path.lexists(path):
@@ -300,7 +326,10 @@ class Outputs:
         return self.is_replaying and self.has_training and path not in self._written and os.path.lexists(path)
 
     def _is_behind(self) -> bool:
-        """A launcher learns only from the record that its ranks have resumed."""
+        """Whether the run has not resumed yet.
+
+        A launcher learns only from the record that its ranks have resumed.
+        """
         if not self.phase:
             self._follow_others()
         return self.is_replaying

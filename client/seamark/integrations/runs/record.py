@@ -35,7 +35,7 @@ class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
     """The fields of all events, which `RunRecord.add` sets.
 
     Attributes:
-        job, restarts: the *attempt*.
+        job, restarts: together identify the *attempt* that recorded the event.
         program: the name of the script, because a command may run several.
     """
 
@@ -47,15 +47,15 @@ class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
 
 
 class TrainingStarted(Event):
-    """A training has started or resumed. The last event with a number counts.
+    """Records that a training loop started or resumed. The latest event with a given ``number`` applies.
 
     Attributes:
-        number: its place among the trainings of the run, from 0.
-        loop: the site of its outermost loop, and how often that had run before. A trainer has an empty site.
-        directory, output: where its state is saved, and the output directory of a trainer.
-        identity, seed: the name of the run, and the text from which its ranks derive their seeds.
-        command: the pattern of the script's arguments.
-        prefers_newer: whether a newer checkpoint of the script wins over the state.
+        number: the zero-based index of the training loop in the run.
+        loop: the site of the outermost loop, and how often it had run before. The site is empty for a trainer.
+        directory, output: where the state is saved, and a trainer's output directory.
+        identity, seed: the name of the run, and the string from which its ranks derive their seeds.
+        command: the result of ``names.pattern_of`` for the script's arguments.
+        prefers_newer: whether a newer checkpoint written by the script takes precedence over Seamark's state.
     """
 
     number: int
@@ -70,12 +70,12 @@ class TrainingStarted(Event):
 
 
 class Wrote(Event):
-    """The script has made or changed a path.
+    """Records that the script created or changed a path.
 
     Attributes:
-        phase: 0 in the set-up, 1 in the first training, 2 after it, and so on.
+        phase: 0 during setup, 1 in the first training loop, 2 after it, and so on.
         is_new: whether the path did not exist.
-        pattern, has_time: as in ``names``.
+        pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
     """
 
     path: str
@@ -87,14 +87,14 @@ class Wrote(Event):
 
 
 class Marked(Event):
-    """A path that the script has written is also an input or a log, or a repeated set-up has come to make it."""
+    """Records that a path written by the script is an input or a log, or that rerun setup code has recreated it."""
 
     path: str
     mark: Literal["input", "log", "table", "events", "made again"]
 
 
 class Note(Event):
-    """Any other fact, such as the id of a logger's run. The last note of a name counts."""
+    """Records a named value, such as the id of a logger's run. The latest note with a given name applies."""
 
     name: str
     value: Any = True
@@ -112,7 +112,7 @@ E = TypeVar("E", bound=Event)
 
 
 class DamagedRecord(RestartAbort):
-    """Ends the job before its script has run."""
+    """Raised when the run record is unreadable or inconsistent. It aborts the job."""
 
     def __init__(self, path: object, why: str) -> None:
         super().__init__(
@@ -122,7 +122,7 @@ class DamagedRecord(RestartAbort):
 
 
 def own_job() -> str:
-    """A text that is the same in all processes of this job, and in no other job."""
+    """Returns an identifier that all processes of this job share, and that no other job has."""
     return f"{os.environ.get(JOB, '')} {os.environ.get(AUTO_RESUME, '')}"
 
 
@@ -139,15 +139,17 @@ def only(kind: type[E], events: list[Event]) -> list[E]:
 
 
 class RunRecord:
-    """The record as one process sees it. If the disk or the memory is full, the saves and snapshots report that.
+    """Reads and appends to the run record from one process.
+
+    Write errors are ignored, because checkpoints and snapshots already report a full disk or full memory.
 
     Args:
         roots: as for ``names.portable``.
         memory, name: the job's memory on this host, and the area in it.
 
     Attributes:
-        host: tells this host and job from the others.
-        places: the directories that get the events. The first one is also read.
+        host: an identifier for this combination of host and job.
+        places: the directories that events are written to. Events are also read from the first one.
     """
 
     def __init__(
@@ -164,20 +166,20 @@ class RunRecord:
         self._uploaders: dict[tuple[str, int], RecordUploader | None] = {}
 
     def portable(self, path: str) -> str:
-        """An absolute path as the record has it."""
+        """Converts an absolute path to the mount-independent form stored in the record."""
         return names.portable(path, self.roots)
 
     def absolute(self, path: str) -> str:
-        """A path of the record as this process reaches it."""
+        """Converts a recorded path to an absolute path for this process."""
         return names.absolute(path, self.roots)
 
     def is_present(self, event: Event) -> bool:
-        """Whether an event is of this attempt."""
+        """Whether the current attempt recorded ``event``."""
         return event.job == self.job and event.restarts == self.restarts
 
     @property
     def local_places(self) -> list[str]:
-        """The first place, unless it is object storage, whose files can't be changed."""
+        """A list with the record's primary directory, or an empty list in object storage, whose files are immutable."""
         return [place for place in self.places[:1] if not self._uploader(place)]
 
     def add(self, event: Event, *, uploads: bool = True) -> None:
@@ -192,12 +194,12 @@ class RunRecord:
         self.flush(syncs=isinstance(event, TrainingStarted) or is_awaited, uploads=uploads)
 
     def wait_for_uploads(self) -> None:
-        """Call it before the record is removed, which an upload would make again."""
+        """Waits for pending uploads. Call it before removing the record, which a late upload would recreate."""
         for uploader in filter(None, map(self._uploader, self.places)):
             uploader.wait()
 
     def flush(self, *, syncs: bool, uploads: bool = True) -> None:
-        """Appends to this host's files what they lack."""
+        """Writes this host's new events to its record file in each of the record's directories."""
         for place in self.places:
             if uploader := self._uploader(place):
                 if uploads:

@@ -39,24 +39,24 @@ from seamark.integrations.runs.stored_records import has_peers
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
-"""The names of notes."""
+"""The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
 
 
 class ScriptRun:
-    """Without ``--auto-resume`` it is never opened, and records nothing.
+    """The run that this process's script belongs to. Without ``--auto-resume``, it is never opened and records nothing.
 
     Attributes:
-        pid: the process that runs the script; 0 until it is open.
-        directory: has the record, and the states of custom loops.
-        saved: the trainings of earlier attempts, in their order.
-        trainings: those that this process has come to.
-        notes: by name, the values that earlier attempts have noted.
-        has_state: whether a state is expected, in memory or on the disk.
+        pid: the process that runs the script, or 0 until the run is opened.
+        directory: the directory with the run record and the states of custom loops.
+        saved: the training loops of earlier attempts, in order.
+        trainings: the training loops that this process has reached.
+        notes: the values that earlier attempts have recorded, by name.
+        has_state: whether a snapshot or checkpoint is expected to exist.
         is_repeated: whether this process continues an earlier attempt.
-        is_in_custom_loop: whether one trains now.
-        is_unfinished: whether the state has to stay when this process exits.
-        is_refused: whether the job has ended before its script.
-        cancel_save: ends a write in the background, which would make the removed directory again.
+        is_in_custom_loop: whether a custom loop is currently training.
+        is_unfinished: whether the saved state must be kept when this process exits.
+        is_refused: whether the job was aborted before its script ran.
+        cancel_save: cancels a background write, which would recreate the removed directory.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,10 @@ class ScriptRun:
     # --- the start -----------------------------------------------------------------------------------------
 
     def open(self, command: Sequence[str]) -> None:
-        """Call it before the script, which may change its arguments and its working directory."""
+        """Identifies the run of ``command``, and reads its record.
+
+        Call it before the script, which may change its arguments and its working directory.
+        """
         if not self.pid:
             # Registered first, it runs after the functions with which the script's loggers close their files.
             atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
@@ -101,7 +104,10 @@ class ScriptRun:
         self.find_place()
 
     def find_place(self) -> None:
-        """Reads the record. A process below a launcher may learn its set of ranks only from its process group."""
+        """Finds the run directory and reads its record.
+
+        A process started by a launcher may learn which set of ranks it belongs to only from its process group.
+        """
         if not self.trainings and self._set != (number := launched.set_number()):
             self._set = number
             try:
@@ -131,7 +137,7 @@ class ScriptRun:
             and directory.saved_at(found)
             and any(name.endswith("-1") for name in any_store(found).listing().folders)
         ):
-            raise DamagedRecord(found, "it names no training, but there is a saved state")
+            raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
         self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         self._prepare_replay(earlier, is_in_memory=bool(in_memory))
@@ -140,7 +146,7 @@ class ScriptRun:
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
 
     def _check_outputs(self, last_event: float) -> None:
-        """Raises a RestartAbort if another job has taken the place of this run's outputs."""
+        """Raises RestartAbort if another job has overwritten this run's outputs."""
         first = self.outputs.journal.first
         since = max(last_event, directory.saved_at(self.record.absolute(self.saved[-1].directory)))
         changed = list(self.outputs.seals.broken(first, since))
@@ -160,8 +166,8 @@ class ScriptRun:
         written = [path for path in first if journal.is_changed_after(path, 0) and first[path].rank == 0]
         if written and self.has_state and not launched.own_rank() and not any(map(os.path.lexists, written)):
             tell_user(
-                f"the run resumes without the files that its script has written on an earlier machine: "
-                f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, let it write to storage that lasts"
+                "the run resumes without the files that its script has written on an earlier machine: "
+                f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, write them to persistent storage"
             )
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
@@ -188,7 +194,7 @@ class ScriptRun:
         self.outputs, self.is_repeated = Outputs(record, earlier, hides=hides), bool(earlier)
 
     def follow_fork(self) -> None:
-        """Call it in a forked child that takes the place of the script."""
+        """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
         self.pid, self.outputs.links, self._may_start_ranks = os.getpid(), {}, False
 
     def add_source(self, path: str, content: bytes) -> None:
@@ -198,7 +204,7 @@ class ScriptRun:
         self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
 
     def offer(self, store: Any, ranks: int) -> None:
-        """Tells the ranks of a new process group which trainings are saved. A new host may know none."""
+        """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
         self.find_place()
         if self.saved:
             store.set(KEY, msgspec.json.encode([(each.number, each.loop) for each in self.saved]))
@@ -207,7 +213,7 @@ class ScriptRun:
         self._store = store
 
     def agree(self) -> None:
-        """Takes over what the ranks have offered, so that all stop at the same loops."""
+        """Adopts the saved training loops published by `offer`, so that all ranks resume in the same loops."""
         if store := self._store:
             self._store = None
             store.wait([f"{KEY}/complete"])
@@ -225,25 +231,25 @@ class ScriptRun:
     # --- the trainings -------------------------------------------------------------------------------------
 
     def note(self, name: str, value: Any = True) -> None:
-        """Records a value, unless it is known."""
+        """Records a named value for later attempts, unless it is unchanged."""
         if self.pid == os.getpid() and self.notes.get(name) != value:
             self.notes[name] = value
             self.record.add(Note(name, value))
 
     def end_set_up(self) -> None:
-        """Call it before a training's first update, or before it looks for its state."""
+        """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
         self.note(UPDATED)
         self.outputs.enter(self.outputs.phase | 1)
         if not self.saved:
             self.outputs.start_over()
 
     def end_training(self) -> None:
-        """Call it when a training is left, in whatever way."""
+        """Switches to the phase after a training loop. Call it however the loop exits."""
         self.is_in_custom_loop = False
         self.outputs.enter(2 * len(self.trainings))
 
     def leave_unprotected(self) -> None:
-        """Call it when the script trains without the snapshots of ``--auto-resume``."""
+        """Records that the script trains without the snapshots of ``--auto-resume``."""
         if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved):
             self.note(UNPROTECTED)
             self.outputs.start_over(is_protected=False)
@@ -251,7 +257,7 @@ class ScriptRun:
     # --- the end -------------------------------------------------------------------------------------------
 
     def exit_code(self) -> int:
-        """Call it when the script has ended without an error. Returns 0 only if the run has finished."""
+        """Returns the exit code for a script that ended without an error. It is 0 only if the run has finished."""
         if self.pid != os.getpid() or not (self.saved or self.trainings):
             return 0
         number = signal.SIGTERM if preemption.has_sigterm() else script_handlers.stop_request()
@@ -262,9 +268,9 @@ class ScriptRun:
             why = f"the script has stopped after {signal.Signals(number).name}. The same command resumes the run"
         elif self._has_missed_state():
             why = (
-                "the script has ended before it came to the saved step. Its output may say why. If code at the start "
-                "of an epoch decides when to stop, move that to the end: it runs again with later weights. The state "
-                f"stays in {self.directory}: use --from-scratch to start again"
+                "the script has ended before it reached the saved step. Its output may say why. If code at the start "
+                "of an epoch decides when to stop, move that code to the end of the epoch: on resume, it runs again "
+                f"with later weights. The state stays in {self.directory}: use --from-scratch to start again"
             )
         else:
             return 0
@@ -280,7 +286,10 @@ class ScriptRun:
         return bool(is_same) and self.outputs.is_replaying
 
     def finish(self) -> None:
-        """Call it at the exit. The last rank removes the run, so that the same command then trains from the start."""
+        """Cleans up a finished run at exit.
+
+        The last rank removes the run's record and states, so that the same command then trains from scratch.
+        """
         if self.pid != os.getpid() or self.is_unfinished or self.is_in_custom_loop or preemption.has_sigterm():
             return
         self.is_unfinished, self.outputs.is_on = True, False
@@ -313,7 +322,7 @@ class ScriptRun:
             report_found(path, None)
 
     def remove_links(self, links: Iterable[str]) -> None:
-        """Removes links of Seamark, and the directories that the script has made only for them."""
+        """Removes Seamark's symlinks, and the directories that the script created only to hold them."""
         for link in filter(os.path.islink, links):
             with contextlib.suppress(OSError):
                 os.unlink(link)

@@ -1,7 +1,7 @@
-"""The record of a run in a bucket or on a mount, where nothing can be appended to.
+"""Stores the run record in a bucket or on a mount that does not support appending.
 
-Each host writes its whole list again as ``record-ID-SIZE.jsonl``, and the longest one of a host counts. What a job has
-read stays in its memory, so that a restart needs no answer from the bucket.
+Each host rewrites its whole event list as ``record-ID-SIZE.jsonl``, and readers use each host's longest file. A job
+caches what it has read in memory, so that a restart does not depend on the bucket.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from seamark.integrations.runs.names import checksum
 
 NAME = re.compile(r"record-(\w+)-(\d+)\.jsonl")
 LONGEST_WAIT = 10.0
-"""Seconds that the script waits for an upload, which then goes on in the background."""
+"""How many seconds the script waits for an upload. After that, the upload continues in the background."""
 
 
 def has_peers() -> bool:
@@ -31,7 +31,10 @@ def has_peers() -> bool:
 
 
 def read(place: str) -> dict[str, bytes]:
-    """The list of each host, by the name of its file in a directory. Raises an OSError if none was ever read."""
+    """Returns each host's event list, keyed by the file name that it would have in a local directory.
+
+    Raises OSError if the store fails and nothing is cached.
+    """
     area = _copy_of(place)
     with area.locked() if area else contextlib.nullcontext():
         header = area.read_header() if area else b""
@@ -45,7 +48,7 @@ def read(place: str) -> dict[str, bytes]:
 
 
 def forget(place: str) -> None:
-    """Call it when the record was deleted."""
+    """Drops the cached copy of a run record. Call it after the record is deleted."""
     if area := _copy_of(place):
         area.free()
 
@@ -69,7 +72,7 @@ def _copy_of(place: str) -> Area | None:
 
 
 class RecordUploader:
-    """Uploads the list of a host in the background. Events that come meanwhile go out together."""
+    """Uploads a host's event list in the background. Events added during an upload are batched into the next."""
 
     def __init__(self, store: ObjectStore, host: str, read_list: Callable[[], bytes]) -> None:
         self._store, self._host, self._read_list, self._size = store, host, read_list, 0
@@ -77,7 +80,7 @@ class RecordUploader:
         self._thread: threading.Thread | None = None
 
     def flush(self, *, waits: bool) -> None:
-        """Begins an upload, unless one runs, which then takes the new events too."""
+        """Starts an upload. If the upload thread is already running, it picks up the new events."""
         with self._lock:
             was_busy, self._is_busy = self._is_busy, True
         if not was_busy:
@@ -90,7 +93,7 @@ class RecordUploader:
             self.wait()
 
     def wait(self) -> None:
-        """Waits for the upload that runs."""
+        """Waits for the current upload, for at most `LONGEST_WAIT` seconds."""
         if self._thread:
             self._thread.join(LONGEST_WAIT)
 

@@ -1,6 +1,7 @@
-"""Gives the script's variables the dates and times that its first set-up has put into them.
+"""Restores the timestamps that the first attempt's setup code put into the script's variables.
 
-A script may name its output by the clock, and make the file or directory only in the loop. No link can help then.
+A script may put the time into an output's name, but create the output only inside the loop, where no symlink can
+redirect it.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ LONGEST = 500
 
 
 def record(baseline: Baseline, loop: tuple[str, int]) -> None:
-    """Notes the dates and times in each variable or attribute. The rest of its text may be secret."""
+    """Records the timestamps in each variable or attribute, but not the rest of its text, which may be secret."""
     if stamps := {name: names.STAMP.findall(text) for name, _, _, text in _with_time(baseline)}:
         RUN.note(_note_of(loop), stamps | RUN.notes.get(_note_of(loop), {}))
 
 
 def put_back(baseline: Baseline, loop: tuple[str, int]) -> bool:
-    """Takes over what `record` has noted. Returns whether a value has changed, which makes the baseline invalid."""
+    """Restores the timestamps saved by `record`. Returns whether a value changed, which invalidates ``baseline``."""
     has_changed, stamps = False, RUN.notes.get(_note_of(loop), {})
     for name, holder, key, text in list(_with_time(baseline)) if stamps else ():
         # A path that exists, and is no link, is an input or a directory of this job.

@@ -1,4 +1,4 @@
-"""Enters a training into the record, and refuses the state of another run. All ranks call this together."""
+"""Adds a training loop to the run record, and rejects the state of another run. All ranks must take part."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SAMPLED_WEIGHTS = 4
 
 
 def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]) -> dict[str, str]:
-    """``RunFingerprint.built`` for the objects of a training, before its first step. A restore checks their shapes."""
+    """Computes ``RunFingerprint.built`` before the first step. Tensor shapes are checked separately, on restore."""
     built = {OF_TRIAL + name: repr(value) for name, value in loggers.parameters_of_trial().items()}
     models = [thing for thing in objects.values() if isinstance(thing, nn.Module)]
     optimizers = [thing for thing in objects.values() if isinstance(thing, torch.optim.Optimizer)]
@@ -47,23 +47,23 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
 
 
 def packed_files() -> PackedState:
-    """The entries of a snapshot that say how far the script's files are."""
+    """Returns the snapshot entries for the script's files: the log sizes and the current time."""
     sizes = RUN.outputs.logs.sizes()
     RUN.outputs.seals.renew()
     return entries(logs=sizes, taken_at=time.time())
 
 
 class RecordedTraining:
-    """One training of the run. Without ``--auto-resume``, a trainer has a record of its own.
+    """The entry of one training loop in the run record. Without ``--auto-resume``, each trainer has its own record.
 
     Args:
         loop: as in `TrainingStarted`; None for a trainer.
         output, name: a trainer's output directory, and the name of its state's directory in that.
 
     Attributes:
-        directory: for the state. That of rank 0 counts.
-        was_there: whether an earlier attempt has made it.
-        notes: what `note` has recorded in earlier attempts.
+        directory: where the state is saved. Rank 0's value is used.
+        was_there: whether an earlier attempt created ``directory``.
+        notes: the values that `note` recorded in earlier attempts.
     """
 
     def __init__(
@@ -100,7 +100,10 @@ class RecordedTraining:
         RUN.trainings += [self._event] * bool(RUN.pid)
 
     def open(self, *, has_begun: bool) -> None:
-        """Call it when this job has the lock of the directory, and before a state is read or saved."""
+        """Reads the earlier notes, and adds this training loop to the record.
+
+        Call it after the job has locked the directory, and before any state is read or saved.
+        """
         notes, is_apart = RUN.notes, not urls.real(self.directory).startswith(f"{RUN.directory}/") or not RUN.pid
         if is_apart:
             # Only the trainer's directory may have outlived the last host, so it has a copy of the record.
@@ -120,12 +123,13 @@ class RecordedTraining:
             self._record.add(self._event)
         if urls.is_url(self.directory) and self._saved is None and own_rank() == 0:
             tell_user(
-                "the bucket gets the training's state. Files that the script writes to this machine are lost with it"
+                "the training state is saved to the bucket. Files that the script writes to this machine are lost if "
+                "the machine is lost"
             )
 
     @property
     def is_last_saved(self) -> bool:
-        """Whether no earlier attempt has come to a later training."""
+        """Whether no earlier attempt reached a later training loop than this one."""
         return self._event.number >= len(RUN.saved) - 1
 
     def note(self, name: str, value: Any) -> None:
@@ -133,11 +137,11 @@ class RecordedTraining:
         self._record.add(Note(name, value))
 
     def portable(self, path: str) -> str:
-        """A path as the record has it."""
+        """Converts a path to the mount-independent form stored in the record."""
         return self._record.portable(urls.real(path))
 
     def accept(self, built: dict[str, str], *, has_state: bool) -> None:
-        """Records the fingerprint. Raises a RestartAbort if the state that was found is of another run."""
+        """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
         now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
         verdict: RunVerdict = gather(judge(saved, now) if saved else RunVerdict(False, ""))[0]
@@ -145,9 +149,9 @@ class RecordedTraining:
             RUN.outputs.logs.undo()
             RUN.remove_links(RUN.outputs.links)
             raise RestartAbort(
-                f"the state in {self.directory} is of another run, because these differ: {verdict.text}. It is kept. "
-                f"To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start again, use "
-                "--from-scratch, which deletes that state, or another --checkpoint-dir"
+                f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
+                f"state is kept. To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start "
+                "again, use --from-scratch, which deletes that state, or another --checkpoint-dir"
             )
         if own_rank() == 0 and verdict.text:
             tell_user("the run resumes, although these differ: " * verdict.is_other_run + verdict.text)
@@ -161,7 +165,7 @@ class RecordedTraining:
             self.resume(None, 0)
 
     def resume(self, saved: Metadata | None, step: int) -> None:
-        """Call it when the training gets its state. If it is the newest one, the script has caught up."""
+        """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
         RUN.outputs.end_later_weights()
         if not RUN.pid or not self.is_last_saved:
             return
@@ -190,7 +194,10 @@ class RecordedTraining:
         return usual + f"-{names.checksum(task):08x}" * bool(task)
 
     def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:
-        """Whether this is the trainer's first output directory, or differs from that only in a time."""
+        """Whether ``output`` is the trainer's original output directory, or differs from it only in a timestamp.
+
+        In the second case, a local ``output`` is symlinked to the original.
+        """
         first, new = self._record.absolute(saved.output), urls.real(output)
         if new == first:
             return True
@@ -202,7 +209,7 @@ class RecordedTraining:
             os.makedirs(first, exist_ok=True)
             os.makedirs(os.path.dirname(new), exist_ok=True)
         if not RUN.outputs.link(new, first):
-            tell_user(f"the run's earlier output is in {first}, and its new one in {new}")
+            tell_user(f"the run's earlier output is in {first}, and its new output in {new}")
         return True
 
     def _add_place(self, path: str) -> None:
@@ -216,5 +223,5 @@ def _name_unused(directories: Iterable[str]) -> None:
     if found := sorted(map(urls.relative, directories)):
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
-            "arguments or as another task: its own command resumes that"
+            "arguments or as another task. To resume that run, use its original command"
         )

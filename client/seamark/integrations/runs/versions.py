@@ -1,4 +1,4 @@
-"""The contents that the run's files have had: to notice another writer, and for code that reads them a second time."""
+"""Tracks earlier contents of the run's files, to detect other writers and to serve code that rereads them on resume."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ SEALS, SLOTS, SEAL, SAMPLE = "seals", 4_096, struct.Struct("<IqI"), 16 << 10
 
 
 class Seals:
-    """Tells a later job which files something else has rewritten. The file ``seals`` is a stored format.
+    """Lets a later job detect which of the run's files another writer has changed.
 
-    A *seal* has a checksum of the path, which also chooses its slot, the size, and a checksum of the first and last
-    bytes. A file gets it at a snapshot, and loses it before the run writes it again. Appending does not break it.
+    A *seal* holds a checksum of the path, which also selects its slot, the file size, and a checksum of the first and
+    last bytes. A file is sealed at a snapshot, and unsealed before the run rewrites it. Appending does not break a
+    seal. The file ``seals`` is a stored format.
     """
 
     def __init__(self, record: RunRecord) -> None:
         self._record, self._open = record, set[str]()
 
     def before_write(self, path: str) -> None:
-        """Takes the seal off."""
+        """Clears a file's seal before the run rewrites the file."""
         if path not in self._open and len(self._open) < SLOTS:
             self._open.add(path)
             self._write(path, 0, 0)
@@ -39,7 +40,7 @@ class Seals:
                     self._write(path, size := os.path.getsize(path), _sample(path, size))
 
     def broken(self, paths: Iterable[str], since: float) -> Iterator[str]:
-        """The files whose contents have changed after a time. A copy to another disk does not count."""
+        """Yields the sealed files whose contents changed after ``since``. Copying to another disk is not a change."""
         for path in paths:
             with contextlib.suppress(OSError, struct.error):
                 if os.path.getmtime(path) > since:
@@ -65,23 +66,24 @@ def _sample(path: str, size: int) -> int:
 
 
 class FirstReads:
-    """Keeps an output that the code after a training has read, as ``read-PHASE-CHECKSUM``, when the script replaces it.
+    """Preserves an output that was read after a training loop, as ``read-PHASE-CHECKSUM``, before it is replaced.
 
-    Folds often share one ``checkpoint.pt``. After a restart, each fold has to be evaluated with its own again.
+    Cross-validation folds often share one ``checkpoint.pt``. After a restart, each fold must be evaluated with its own
+    version again.
     """
 
     def __init__(self, record: RunRecord) -> None:
         self._record, self._phases, self._replaced = record, dict[str, set[int]](), set[tuple[str, int]]()
 
     def before_read(self, path: str, phase: int) -> str:
-        """Returns the file that has what this phase has read the first time; empty if that is the path itself."""
+        """Returns the preserved copy that ``phase`` originally read, or an empty string to read ``path`` itself."""
         if not self._record.local_places or (path, phase) in self._replaced:
             return ""
         self._phases.setdefault(path, set()).add(phase)
         return kept if os.path.exists(kept := self._kept(path, phase)) else ""
 
     def before_change(self, path: str, *, is_in_place: bool) -> None:
-        """Call it before the script overwrites, renames or removes a path."""
+        """Preserves ``path`` for the phases that read it, before the script overwrites, renames or removes it."""
         for phase in self._phases.pop(path, ()):
             self._replaced.add((path, phase))
             if not os.path.exists(kept := self._kept(path, phase)):

@@ -509,7 +509,7 @@ def test_what_is_not_supported_is_named_and_trains_as_without_it(callback, reaso
             return torch.optim.Adam(self.parameters())
 
     compare(script_with(callback, model=OneSchedule))
-    assert [reason in note and "as without auto-resume" in note for note in notes(caplog)] == [True]
+    assert [reason in note and "without auto-resume" in note for note in notes(caplog)] == [True]
     assert all(has_ended for directory, has_ended in attached._has_ended.items() if os.getcwd() in directory)
 
 

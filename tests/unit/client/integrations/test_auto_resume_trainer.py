@@ -365,7 +365,7 @@ def test_frozen_weights_are_left_out_and_others_end_the_job(tmp_path, monkeypatc
     saved = torch.load(max(tmp_path.glob("out/_seamark/step_*.pt")), weights_only=True)
     assert "base.weight" not in repr(saved.get("state", saved)["model"].keys())
     new_process()
-    with pytest.raises(RestartAbort, match="frozen weights are not those"):
+    with pytest.raises(RestartAbort, match="frozen weights differ from"):
         made(AutoResume(), model=lambda: with_adapter(1)).train()
 
 
@@ -412,7 +412,7 @@ def test_what_is_not_supported_is_named_and_trains_as_without_it(options, reason
         return outcome(trainer, trainer.train())
 
     compare(script)
-    assert [reason in note and "as without auto-resume" in note for note in notes(caplog)] == [True]
+    assert [reason in note and "without auto-resume" in note for note in notes(caplog)] == [True]
 
 
 def train_with_nan(times, *callbacks, skips=False):

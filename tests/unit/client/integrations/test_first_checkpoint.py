@@ -14,7 +14,7 @@ def test_a_training_continues_with_the_script_that_began_it(tmp_path: Path) -> N
     for found in (None, newest, newest):
         check_first_checkpoint(home, found, "pretrained", "resume_from_checkpoint")
     check_first_checkpoint(home, newest, None, "resume_from_checkpoint")
-    with pytest.raises(ValueError, match=r"resume_from_checkpoint='other' would not be used: .*out has a training"):
+    with pytest.raises(ValueError, match=r"resume_from_checkpoint='other' would not be used: .*out holds a run"):
         check_first_checkpoint(home, newest, "other", "resume_from_checkpoint")
 
 

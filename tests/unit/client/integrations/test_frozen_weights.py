@@ -20,5 +20,5 @@ def test_a_base_that_torchao_has_quantized_is_recognised(config: str) -> None:
         return FrozenWeights(model.parameters())
 
     frozen(0).check(frozen(0).packed(), 1, "")
-    with pytest.raises(RestartAbort, match="frozen weights are not those"):
+    with pytest.raises(RestartAbort, match="frozen weights differ from"):
         frozen(1).check(frozen(0).packed(), 1, "")

@@ -94,7 +94,7 @@ def test_a_commit_that_is_completed_after_a_restart_has_the_old_number_of_ranks(
 
 def test_gradients_add_up_within_a_step_but_not_across_a_commit(call) -> None:
     accelerator, live, model, optimizer, schedule = start(call, gradient_accumulation_steps=2)
-    with pytest.raises(RestartAbort, match=r"step 1 ends while accelerator.accumulate\(\) adds up gradients"):
+    with pytest.raises(RestartAbort, match=r"step 1 ends while accelerator.accumulate\(\) is accumulating gradients"):
         for step in live.steps(2):
             for _ in range(2 - step):
                 with accelerator.accumulate(model):
@@ -126,4 +126,4 @@ def test_a_schedule_in_the_loop_of_release_0_2_0_is_named(call, caplog, is_porte
     accelerator.state.num_processes = 2
     next(live.steps(1))
     live.commit(live.optimizer.step, live.schedule.step)
-    assert bool(re.search(r"steps a prepared schedule 2 times.*live_state\(", caplog.text)) != is_ported
+    assert bool(re.search(r"steps a prepared LR scheduler 2 times.*live_state\(", caplog.text)) != is_ported

@@ -147,7 +147,7 @@ def test_a_run_that_continues_names_the_step_and_the_replaced_settings(call, tmp
     assert run(0.01, 2, 1) == []
     assert run(0.01, 2, 1) == [
         continues,
-        "this run makes no step in live.steps(5), because the saved training is that far already",
+        "live.steps(5) is skipped, because the saved run has already reached that step",
     ]
     assert run(0.5, 3, 7)[0] == (
         f"{continues}, with its first settings: schedule step_size is 2, not 3; optimizer lr is 0.01, not 0.5; "

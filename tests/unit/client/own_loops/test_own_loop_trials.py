@@ -76,7 +76,7 @@ def test_a_kill_takes_no_finished_step_out_of_a_log(trial, tmp_path: Path, scrip
 
 def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path: Path, script: Path) -> None:
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
-    assert f"attached to the loop at train.py:7, inside of that at train.py:6, and saves to {directory.name}" in read(
+    assert f"attached to the loop at train.py:7, inside the loop at train.py:6, and saves to {directory.name}" in read(
         out
     )
     edited = SCRIPT.replace("range(3)", "range(4)").replace("total = ", "for word in 'ab':\n    word.upper()\ntotal = ")
@@ -90,8 +90,8 @@ def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("for epoch in", "for turn in", "it is of the loop '__main__: for epoch'"),
-        ("for step in", "for number in", "without coming to the saved turn of the inner loop '__main__: for step'"),
+        ("for epoch in", "for turn in", "it was saved by the loop '__main__: for epoch'"),
+        ("for step in", "for number in", "reaching the saved iteration of the inner loop '__main__: for step'"),
         ("total = 0.0", "model.append(torch.nn.Linear(4, 4))\ntotal = 0.0", "it has no model.4.weight"),
     ],
 )

@@ -174,7 +174,7 @@ def test_a_seed_from_the_clock_resumes(trial, tmp_path, script):
     script.write_text("import time\n" + SCRIPT.replace("build()", "build(time.time_ns() % 2**31)"))
     leave_on_disk(trial, out := tmp_path / "out", script)
     assert (trial(out, script), read(out, "moments").count("u")) in [(0, 6), (0, 7)]
-    assert "seed from the clock" in read(out)
+    assert "seed is time-based" in read(out)
 
 
 def test_without_a_state_the_script_finds_its_own_checkpoint(trial, tmp_path, script):
@@ -198,7 +198,7 @@ def test_a_script_that_ends_before_its_saved_loop_fails_and_keeps_the_state(tria
     write(script, "'LEAVES' in os.environ and sys.exit()")
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
     assert trial(out, script, variables={"LEAVES": "1"}) == ABORTED
-    assert "ended before it came to the saved step" in read(out)
+    assert "ended before it reached the saved step" in read(out)
     assert list(directory.glob("loop-1/snapshot_*"))
 
 

@@ -52,7 +52,7 @@ FIRST = RunFingerprint(
         ({"built": {"lr": "0.2"}, "sources": {"train.py": 2}}, False, "train.py"),
         ({"built": {"lr": "0.2"}, "sources": {"the arguments": 2}}, True, "the arguments"),
         ({"built": {"lr": "0.2"}, "ranks": 4}, False, ""),
-        ({"built": {WEIGHTS: "#2"}}, False, "seed from the clock"),
+        ({"built": {WEIGHTS: "#2"}}, False, "seed is time-based"),
         ({"built": {WEIGHTS: "#2"}, "variables": {"SEED": 2}}, True, "SEED"),
         ({"built": {"the trial's p": "2"}, "sources": {"train.py": 2}}, True, "the trial's p"),
     ],

@@ -272,7 +272,7 @@ def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, 
         assert rest <= places - fault_at + 1, "more than one finished step was repeated"
     told = {note[:36] for note in notes(caplog).splitlines()}
     passes_loops = script in (two_stages, two_loops_in_an_epoch, by_plain_epochs)
-    assert told == ({"the training goes on in a later loop"} if passes_loops else set())
+    assert told == ({"the training resumes in a later loop"} if passes_loops else set())
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -424,7 +424,7 @@ def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:
     result(simple(3), seamark.track, directory=tmp_path)
     assert notes(caplog) == ""
     assert result(simple(3), seamark.track, directory=tmp_path) == (result(simple(3), Plain)[0], 0)
-    assert f"the training in {tmp_path} has made 3 steps already. To start again, remove" in notes(caplog)
+    assert f"the run in {tmp_path} is already complete (3 steps), so the loop is skipped. To start" in notes(caplog)
 
 
 @pytest.mark.parametrize(
