@@ -41,7 +41,7 @@ def test_the_first_allreduce_does_not_wait_for_a_lost_rank(end: str, store: dist
     if end == "cut":
         wait_for("the id of the communicator", lambda: store.num_keys() > keys)
         group.cut()
-    with pytest.raises(RuntimeError, match="aborted while it was made"):
+    with pytest.raises(RuntimeError, match="aborted while it was being created"):
         first.result(60.0)
     # The next group works, although a thread still waits for the lost rank.
     group.configure(f"127.0.0.1:{store.port}", "alone", 0, 1, 10.0)

@@ -36,7 +36,7 @@ def read(directory: Path, name: str = "terminal") -> str:
 
 
 def notes(directory: Path) -> list[str]:
-    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: going back to")
+    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: fast-forwarding to")
     lines = read(directory).splitlines()
     return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
 

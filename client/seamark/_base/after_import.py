@@ -20,7 +20,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
         self._is_searching = False
 
     def install(self) -> None:
-        """Calls the function at once if the module is preloaded."""
+        """Installs the import hook, or calls the function immediately if the module is already imported."""
         if self._module in sys.modules:
             self._then()
         else:

@@ -1,8 +1,8 @@
 """A copy of the installed Seamark for one job, so that an upgrade changes nothing in the job's processes.
 
 A process imports many modules only when it first uses them, and an upgrade replaces their files in the meantime. So the
-processes of a job import from a copy, which comes first in ``sys.path`` and in ``PYTHONPATH``. Keepers and monitors
-make the copy, so this module needs only the standard library.
+processes of a job import from a copy, which comes first in ``sys.path`` and in ``PYTHONPATH``. Fork servers and
+monitors make the copy, so this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ PACKAGES = ("seamark", "seamarkd")
 LIBRARY = "site-packages"
 """The directory in the copy that has the packages. By this name, their code is told from the user's."""
 LEFT_FREE = 16 << 20
-"""Bytes that a copy leaves on its disk. The coordinator's database may be there, and all jobs need that to grow."""
+"""Bytes that must stay free after writing a copy. The coordinator's database may share the disk and must grow."""
 
 
 class _File(NamedTuple):
     content: bytes
     modified_ns: int
-    """Bytecode is valid only for a source with this time."""
+    """The modification time, which is preserved so that cached bytecode stays valid."""
 
 
 class CodeCopy:
-    """The files of the Seamark that this interpreter would import now. It may have none.
+    """An in-memory copy of the Seamark files that this interpreter would import; empty if it is not installed.
 
     Args:
         more: further directories to copy, by their path in the copy.
@@ -52,7 +52,7 @@ class CodeCopy:
             if name.startswith(f"{LIBRARY}/seamark/") and name.endswith(".py"):
                 digest.update(os.fsencode(name) + self._files[name].content)
         self.digest = digest.hexdigest()
-        """Equal for installations with the same client library."""
+        """A digest of the client library's sources, for comparing installations."""
 
     def write(self, directory: str) -> None:
         """Write the copy, unless the directory exists. It appears complete or not at all.
@@ -128,12 +128,12 @@ def import_from(directory: str) -> None:
 
 
 def search_path(directory: str, env: Mapping[str, str]) -> dict[str, str]:
-    """The variable with which new interpreters import from the copy, given their other variables."""
+    """Returns the ``PYTHONPATH`` setting that makes interpreters started with ``env`` import from the copy."""
     return {"PYTHONPATH": os.pathsep.join(filter(None, (os.path.join(directory, LIBRARY), env.get("PYTHONPATH"))))}
 
 
 def _directory_of(package: str) -> str:
-    """Empty if the package is not installed."""
+    """Returns the directory of ``package``, or an empty string if it is not installed."""
     spec = importlib.util.find_spec(package)
     return os.path.dirname(spec.origin) if spec is not None and spec.origin else ""
 
@@ -151,7 +151,10 @@ def _files_in(directory: str) -> Iterator[str]:
 
 
 def _bytecode_of(source: str) -> str:
-    """The file with the bytecode; empty if there is none. In a checkout it is made here, or each job would compile."""
+    """Returns the path of the bytecode for ``source``, or an empty string.
+
+    In a checkout, the bytecode is compiled here so that each job need not compile it again.
+    """
     if sys.pycache_prefix:
         return ""
     bytecode = importlib.util.cache_from_source(source)

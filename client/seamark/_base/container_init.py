@@ -24,7 +24,7 @@ OF_THIS_PROCESS = frozenset(
 
 
 def fork_below_init() -> None:
-    """Returns in a child process if this is process 1, which then serves as init. Otherwise, it only returns.
+    """If this is PID 1, forks and returns in the child while the parent acts as init. Otherwise does nothing.
 
     Call it before any thread is started. Process 1 ends with the child's exit code, and all other processes of the
     container with it.

@@ -35,8 +35,10 @@ JOB_LIGHTHOUSE = "SEAMARK_JOB_LIGHTHOUSE"
 SECURITY_KEYS = "SEAMARK_SECURITY_KEYS"
 """The directory with this host's keys; the daemons' setting ``security.keys``."""
 JOB_SECRET = "SEAMARK_JOB_SECRET"
-"""Random text by which the ranks of a job know each other (``seamark._torch.membership``). ``seamark run`` sets it,
-unless the user has. Empty: they accept everyone."""
+"""The random secret that authenticates a job's ranks to each other (``seamark._torch.membership``).
+
+``seamark run`` sets it unless the user has. If it is empty, any peer is accepted.
+"""
 REFUSE_RELAYS = "SEAMARK_REFUSE_RELAYS"
 """The user sets it to 1 so that NAT, a proxy or a stranger between two ranks is an error, and not only a warning."""
 VIRTUAL_LOCAL_RANK = "SEAMARK_VIRTUAL_LOCAL_RANK"
@@ -49,7 +51,7 @@ ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
 IDLE_TIMEOUT = "SEAMARK_IDLE_TIMEOUT"
 STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
-"""The user sets these two for loops of ``seamark.track`` outside of the wrapper: seconds, or ``none``."""
+"""The user's idle and step timeouts for ``seamark.track`` loops outside of the wrapper: seconds, or ``none``."""
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 """Set by ``seamark run --auto-resume``, to a random text that is the same in all processes of the job."""
 COMMAND = "SEAMARK_COMMAND"
@@ -57,7 +59,7 @@ COMMAND = "SEAMARK_COMMAND"
 WORKER = "SEAMARK_WORKER"
 """Tells the processes below a worker where its memory and its progress page are (``seamark._worker.launched``)."""
 LOOPS_DIRECTORY = "SEAMARK_LOOPS_DIRECTORY"
-"""Tells them the directory of the run. After a space follows the name that release 0.4.0 has given it."""
+"""Gives a worker's subprocesses the run's directory, followed by a space and its name under release 0.4.0."""
 PARENT_PROGRAM = "SEAMARK_PARENT_PROGRAM"
 """The name of the nearest Python program above this process, for a temporary script of that program."""
 FROM_SCRATCH = "SEAMARK_FROM_SCRATCH"
@@ -75,14 +77,14 @@ STARTUP_DIRECTORY = "/seamark/_startup"
 VERIFY_RUN = "SEAMARK_VERIFY_RUN"
 """The directory of a run of ``seamark verify -- COMMAND``. Each Python program of that command gets the probe."""
 VERIFY_SEED = "SEAMARK_VERIFY_SEED"
-"""Set by ``seamark verify`` to the text that all its jobs get there. So a script without a seed can be compared."""
+"""Set by ``seamark verify`` to a value shared by all its jobs, so that unseeded scripts can be compared."""
 OWN_PACKAGES = "SEAMARK_OWN_PACKAGES"
 IGNORED_FILES = "SEAMARK_IGNORED_FILES"
-"""The user sets these two: installed packages that count as a part of the script, and files that don't."""
+"""User settings: ``OWN_PACKAGES`` adds installed packages to the user code, ``IGNORED_FILES`` excludes files."""
 TRAINER_DIR = "SEAMARK_TRAINER_DIR"
-"""The user sets it: where the state of a job's first trainer is kept, in the place of its output directory."""
+"""User setting: where to save the state of a job's first trainer, instead of its output directory."""
 WARM_NODES = "SEAMARK_WARM_NODES"
-"""The user sets it: how many free nodes have the job's keeper ready."""
+"""User setting: the number of free nodes that keep the job's fork server ready."""
 TIME_STEPS = "SEAMARK_TIME_STEPS"
 """The user sets it to 0 so that the ranks don't measure their steps (``seamark._worker.compute_time``)."""
 LEAVE_SLOW_HOSTS = "SEAMARK_LEAVE_SLOW_HOSTS"
@@ -96,15 +98,15 @@ KEPT_SAVES = "SEAMARK_KEPT_SAVES"
 KEEP_HOURS = "SEAMARK_KEEP_HOURS"
 MIRROR_EVERY = "SEAMARK_MIRROR_EVERY"
 MIRROR_INTERFACE = "SEAMARK_MIRROR_INTERFACE"
-"""The user sets these five (``seamark._worker.state_settings``)."""
+"""User settings for saving, retaining and mirroring the state (``seamark._worker.state_settings``)."""
 SAVE_TIMEOUT = "SEAMARK_SAVE_TIMEOUT"
-"""The user sets it: the seconds that ranks have to save at SIGTERM, and that the last save may take after their end."""
+"""User setting: the seconds allowed for saving on SIGTERM, and for the emergency checkpoint after the ranks exit."""
 DEFAULT_SAVE_TIMEOUT = 30.0
 SAVE_PERIODS = 10
-"""The last save gets its time up to so often, as long as it writes something in each period."""
+"""The maximum number of timeout periods for an emergency checkpoint, provided that it writes data in each period."""
 LONGEST_SAVE_TIMEOUT = 86_400.0
 PLAIN_LOOP_ROUTE = "#loops"
-"""Follows the incarnation in the identity of the socket that a worker has for such loops."""
+"""The suffix after the incarnation in the identity of a worker's socket for loops outside of the wrapper."""
 RESTART_ALL_EXIT_CODE = 119
 """A worker ends with this code if it can't restart in process, and neither can the others: all are restarted."""
 STORE_OFFSET = 2
@@ -114,15 +116,20 @@ STORE = "SEAMARK_STORE"
 
 
 def parse_save_timeout(text: str) -> float:
-    """Raises a ValueError, whose message follows the variable and its value, if the text is not valid."""
+    """Parses a save timeout in seconds.
+
+    Raises a ValueError for invalid text. Its message is worded to follow the environment variable's name and value.
+    """
     with contextlib.suppress(ValueError):
         if 0 < (seconds := float(text)) <= LONGEST_SAVE_TIMEOUT:
             return seconds
-    raise ValueError(f"is no time to save: set it to seconds above 0, such as 120, at most {LONGEST_SAVE_TIMEOUT:g}")
+    raise ValueError(
+        f"is not a valid save timeout: set it to seconds above 0, such as 120, at most {LONGEST_SAVE_TIMEOUT:g}"
+    )
 
 
 def save_timeout(environ: Mapping[str, str]) -> float:
-    """The time to save of a job with these variables. The default also stands for a value that is not valid."""
+    """Returns the save timeout in seconds from ``environ``, or the default if it is unset or invalid."""
     with contextlib.suppress(ValueError):
         return parse_save_timeout(environ.get(SAVE_TIMEOUT, ""))
     return DEFAULT_SAVE_TIMEOUT
@@ -145,7 +152,7 @@ class WorkerEnvironment:
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> WorkerEnvironment:
-        """Read it from the environment.
+        """Read the worker's identity and its agent's address from environment variables.
 
         Raises:
             MissingEnvironmentError: a variable is missing or not a number; the message says how to start the script.

@@ -26,7 +26,7 @@ class TimeoutError(RestartError):
 
 
 class RankDiscarded(RestartError):
-    """The rank assignment has dropped this rank. It leaves the job, which goes on without it."""
+    """The rank assignment has dropped this rank. It leaves the job, which continues without it."""
 
 
 class StaleMemberError(RestartError):
@@ -45,7 +45,7 @@ class RestartAbort(SystemExit):
     """Raise it in the training function to end the whole job: every process exits with code 130, and none is restarted.
 
     Args:
-        reason: an explanation for people.
+        reason: a human-readable explanation.
     """
 
     def __init__(self, reason: str = "") -> None:

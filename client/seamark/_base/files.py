@@ -1,4 +1,4 @@
-"""Writes and renames files so that no reader ever sees half of one, also after a kill or a power loss."""
+"""Writes and renames files atomically, so that readers never see a partial file, even after a kill or power loss."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def write(
     replace: bool = True,
     unfinished: Path | None = None,
 ) -> None:
-    """Write a file that is complete before it gets its name. After an error, no temporary file is left.
+    """Write a file atomically through a temporary file, which is removed on error.
 
     Args:
         path: the file.
@@ -56,7 +56,7 @@ def write(
 
 
 def create(path: Path, content: bytes | Path, *, mode: int | None = None, sync: bool = True) -> None:
-    """The first half of ``write``, for a caller that renames the file itself. After an error, the file is removed.
+    """Create and write a new file, for a caller that renames it itself. On error, the file is removed.
 
     Raises:
         FileExistsError: the file exists, and is unchanged.

@@ -1,7 +1,8 @@
-"""For a rank of release 0.1.0 or 0.2.0 that first uses a part of Seamark after an upgrade, and so imports new files.
+"""Supports running ranks of release 0.1.0 or 0.2.0 that import new Seamark files after an upgrade.
 
-Some modules that it has loaded already have other paths now. With a second copy of these, the new files would miss its
-progress page and its SIGTERM, and raise exceptions that it does not know. So they get the loaded ones.
+Some modules that such a rank has already loaded have since moved. With a second copy of them, the new files would miss
+the rank's progress page and SIGTERM, and raise exception classes that the rank does not know. The new paths are
+therefore aliased to the loaded modules.
 """
 
 import sys
@@ -11,7 +12,7 @@ MOVED = {"canaries": "_worker", "inprocess.exceptions": "_base", "preemption": "
 
 
 def share_loaded_modules() -> None:
-    """Makes the new paths lead to the old modules, in a process that has such."""
+    """Aliases the new module paths to any old modules that this process has already loaded."""
     for old, folder in MOVED.items():
         module = sys.modules.get(f"seamark.{old}")
         # Today's module at that path only forwards, and has no names yet while it imports this package.

@@ -1,6 +1,6 @@
-"""A descriptor that a process keeps when it executes another program, and that programs which it starts don't get.
+"""Keeps a file descriptor open when this process calls exec, without leaking it to subprocesses.
 
-The keeper loads this file by path, so it imports only the standard library.
+The fork server loads this file by path, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from typing import Any
 
 
 def keep_in_this_process(fd: int) -> None:
-    """Linux has one flag for both kinds of exec. So it is set only while this very process calls ``os.exec*``."""
+    """Makes ``fd`` survive this process's own exec, but not that of its subprocesses.
+
+    Linux has one flag for both, so ``fd`` is inheritable only while this process calls ``os.exec*``.
+    """
     pid, file = os.getpid(), os.fstat(fd)
 
     def set_inheritable(inheritable: bool) -> None:

@@ -1,4 +1,4 @@
-"""Hooks in places where torch or a framework has none: for good, until they are undone, or in a block."""
+"""Monkey-patching helpers that add permanent or temporary hooks where torch or a framework offers none."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def after_call(owner: Any, name: str, then: Callable[[Any], object]) -> Undo:
 
 @contextlib.contextmanager
 def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Gives an object, a class or a module other attributes in this block."""
+    """Temporarily replaces attributes of an object, class or module within the block."""
     undos = [_replace(owner, name, value) for name, value in attributes.items()]
     try:
         yield

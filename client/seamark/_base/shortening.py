@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 LISTED = 8
-"""Names in a list; of the others only the number is given."""
+"""The default maximum number of names shown in a list. The rest are only counted."""
 
 NOTE_IN_LOG = "seamark note: "
 """Begins a line in a rank's log which the job also has among its notes."""
 UNPROTECTED = "not protected: "
-"""Begins a note which says that a training gets no snapshots. ``seamark status`` shows it as a warning."""
+"""The prefix of a message saying that a run gets no snapshots. ``seamark status`` shows it as a warning."""
 WHOLE_LIST = "\nall of them: "
-"""In a note, it is followed by a list of which the text before has only the first names."""
+"""Separates a warning that abbreviates a list of names from the complete list."""
 
 
 def without_whole_list(note: str) -> str:
-    """A note as the terminal and the status show it."""
+    """Strips the complete list of names from a warning, for display in the terminal and the status."""
     return note.partition(WHOLE_LIST)[0]
 
 
 def shortened(text: str, limit: int) -> str:
-    """The beginning of the text, if it has more than ``limit`` characters."""
+    """Truncates ``text`` to ``limit`` characters, keeping its start and marking the omission."""
     if len(text) <= limit:
         return text
     kept = max(0, limit - len(_mark(len(text))))
@@ -29,7 +29,7 @@ def shortened(text: str, limit: int) -> str:
 
 
 def shortened_front(text: str, limit: int) -> str:
-    """The end of the text, if it has more than ``limit`` characters. Tracebacks and logs say most at their end."""
+    """Truncates ``text`` to ``limit`` characters, keeping its end, the most useful part of a traceback or log."""
     if len(text) <= limit:
         return text
     kept = max(0, limit - len(_mark(len(text))))
@@ -44,7 +44,7 @@ def listed(names: Iterable[object], limit: int = LISTED) -> str:
 
 
 def without_full_stop(text: str) -> str:
-    """The text as a part of a longer sentence. An ellipsis stays."""
+    """Removes a trailing period, but not an ellipsis, so that ``text`` fits into a longer sentence."""
     return text if text.endswith("..") else text.removesuffix(".")
 
 

@@ -1,6 +1,6 @@
 """The digests of the user's Python files that a process runs: its script, and the modules that it imports.
 
-Ranks whose digests differ run different code. Keepers and monitors use this module, so it needs only the standard
+Ranks whose digests differ run different code. Fork servers and monitors use this module, so it needs only the standard
 library.
 """
 
@@ -16,14 +16,14 @@ from collections.abc import Mapping
 from typing import Any
 
 LOG = "SEAMARK_SOURCE_LOG"
-"""The variable with a file to which all processes of the job on this host append the digests that it lacks."""
+"""The environment variable naming the file to which a job's processes on this host append new digests."""
 MOST_FILES = 2_000
 STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 SEAMARK = ("seamark", "seamarkd", "seamark_keeper")
 
 
 class SourceFiles:
-    """The files of this process. Forked processes go on with the same object.
+    """Records digests of the user's source files that this process runs. Forked processes inherit the object.
 
     Attributes:
         digests: by the file's name, which is relative to the script's directory if the file is below it.
@@ -50,13 +50,13 @@ class SourceFiles:
         loader.path_stats = noting
 
     def begin(self, directory: str) -> None:
-        """This process is a new rank, whose script is in this directory."""
+        """Start recording for a new rank whose script is in ``directory``, and read the digests logged so far."""
         self._directory = directory
         with contextlib.suppress(OSError), open(os.environ.get(LOG, ""), "rb") as file:
             self._logged = set(file)
 
     def add(self, name: str, content: bytes) -> None:
-        """Note a file. A log that can't be written never ends the process."""
+        """Record a file's digest and append it to the log. Errors in writing the log are ignored."""
         if len(self.digests) >= MOST_FILES:
             return
         # Python runs the same code whichever line endings an editor has saved, and with or without a BOM.
@@ -81,7 +81,10 @@ SOURCE_FILES = SourceFiles()
 
 
 def is_users_module(module: str, path: str) -> bool:
-    """False for Python, Seamark and installed packages, and for generated files that are loaded under another name."""
+    """Whether a module is user code.
+
+    False for the standard library, Seamark, installed packages, and generated files loaded under another name.
+    """
     if "-packages/" in path or path.startswith(STANDARD_LIBRARY) or module.partition(".")[0] in SEAMARK:
         return False
     return path.removesuffix(".py").removesuffix("/__init__").endswith("/" + module.replace(".", "/"))

@@ -3,7 +3,7 @@
 A Python that was built for an old C library, as conda-forge's are, lacks them on every kernel. So they are made through
 ctypes, and in the same way on every Python. They raise ``OSError`` as those in ``os`` do.
 
-The keeper runs in interpreters without Seamark and loads this file by path, so it imports only the standard
+The fork server runs in interpreters without Seamark and loads this file by path, so it imports only the standard
 library.
 """
 
@@ -66,7 +66,7 @@ def sealed_memfd(name: str, size: int) -> int:
 
 
 def why_unsupported() -> str | None:
-    """A sentence that names the call which this host lacks, and the cure. None if it has them all."""
+    """Returns a message that names a system call missing on this host and the fix, or None if all are available."""
     call = "memfd_create"
     try:
         os.close(sealed_memfd("seamark-probe", 0))

@@ -1,6 +1,6 @@
 """When periodic timers fire: at multiples of their period, so that several share one wake-up.
 
-A wake-up finds the processor's caches full of the training, and costs more than most of the work that follows. Timers
+A wake-up finds the CPU caches full of training data, and costs more than most of the work that follows. Timers
 whose periods are multiples of each other fire together on one host, also in several processes. On other hosts the clock
 started at another time, so a daemon does not hear from all nodes at once. The timers don't drift.
 """

@@ -6,7 +6,7 @@ import os
 import re
 
 SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/")
-"""A ``Path`` keeps only one of the two slashes."""
+"""Matches a URL scheme. It requires only one slash, because ``Path`` collapses the two."""
 
 
 def is_url(location: str | os.PathLike[str]) -> bool:
@@ -37,8 +37,8 @@ def url_problem(directory: str | os.PathLike[str]) -> str:
         return ""
     # The rest of the URL may have a password.
     return (
-        f"{scheme[1]}://... is a URL, and this has to be a directory: name one on a lasting disk. "
-        "For a local folder of that name, give its absolute path"
+        f"{scheme[1]}://... is a URL, and this has to be a directory: name one on a persistent disk. For a local "
+        "folder of that name, give its absolute path"
     )
 
 

@@ -15,7 +15,10 @@ from seamark._base.source_files import STANDARD_LIBRARY
 SEAMARK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_THE_USERS = (STANDARD_LIBRARY, SEAMARK + os.sep, SEAMARK + "d" + os.sep, "<")
 LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*",)
-"""Megatron-LM is run from a checkout, and to follow the loops in its layers and optimizers would take minutes."""
+"""Path patterns treated as library code although they are not installed.
+
+Megatron-LM runs from a checkout, and following the loops in its layers and optimizers would take minutes.
+"""
 
 
 FRAMEWORKS = (
@@ -25,14 +28,14 @@ FRAMEWORKS = (
 """The objects of these packages are restored by the integration for each, or belong to their process."""
 
 HOOKED_FILES: set[str] = set()
-"""The files that were rewritten."""
+"""The source files whose code was instrumented with hooks."""
 TRAINING_PACKAGES: set[str] = set()
 """The installed packages whose loop trains, or is running and still may. Call ``kinds.sort_again`` after a change."""
 
 
 @functools.cache
 def is_users_file(path: str) -> bool:
-    """Whether a source file counts as a part of the script. Two variables add packages and leave files out."""
+    """Whether a source file counts as user code, taking ``OWN_PACKAGES`` and ``IGNORED_FILES`` into account."""
     if _is_ignored(path):
         return False
     _, is_installed, module = path.rpartition("-packages/")

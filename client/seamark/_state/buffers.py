@@ -1,7 +1,7 @@
 """The buffers of models, such as the statistics of BatchNorm, which a forward pass changes before the commit.
 
-A copy of the last committed step is kept, and put back after a fault. Changes are found by comparing with this copy.
-The version of a tensor does not show all: not an assignment, a write to ``.data``, or the kernels of BatchNorm.
+A copy of the last committed step is kept, and restored after a fault. Changes are found by comparing with this copy.
+A tensor's version counter is not enough: it misses assignments, writes to ``.data``, and the kernels of BatchNorm.
 
 Before the vote, all ranks take the changed buffers of rank 0. DDP does so only at the next forward pass, which is too
 late if rank 0 dies.
@@ -26,7 +26,7 @@ Key = tuple[str, str]
 
 
 class Buffers:
-    """The buffers of these models.
+    """Tracks, synchronizes and restores the buffers of the given models.
 
     A buffer that is not persistent and appears later or changes its size is a cache, as in rotary embeddings. It is
     left alone. Without ``keeps_values`` there is no copy, and so no `put_back`: only shapes and dtypes are kept.
@@ -39,12 +39,12 @@ class Buffers:
         }
         self._committed = {key: self._copy(buffer) for key, buffer in self._all().items()}
         self._shared: dict[Key, tuple[torch.Size, torch.dtype]] = {}
-        """The buffers that rank 0 sends in each step, with shape and type. All ranks have the same ones."""
+        """The shape and dtype of each buffer that rank 0 broadcasts in every step. Identical on all ranks."""
         # Raises a TypeError that names a buffer which can't be sent.
         pack({name: self.packed(name) if keeps_values else self.present(name) for name in models})
 
     def keep(self) -> None:
-        """Copies the buffers that have changed: the step is committed."""
+        """Records the current buffer values as committed, copying only changed and broadcast buffers."""
         current = self._current()
         for key in sorted({*self._changed(current, but=self._shared), *self._shared}):
             if key in current:
@@ -53,7 +53,7 @@ class Buffers:
                 self._committed.pop(key, None)
 
     def put_back(self) -> None:
-        """Undoes the changes since the last committed step."""
+        """Restores the buffers to their values at the last committed step."""
         # A new process does not know them.
         self._shared = {}
         for key in self._changed(self._current()):
@@ -72,7 +72,7 @@ class Buffers:
         return {".".join(key): buffer for key, buffer in self._current().items()}
 
     def load(self, model: str, packed: Mapping[str, torch.Tensor]) -> None:
-        """Takes over the buffers of a model."""
+        """Loads saved buffers into ``model`` and records them as committed."""
         for name in self.packed(model).keys() - packed.keys():
             if self._is_persistent((model, name)):
                 self._set((model, name), None)
@@ -82,10 +82,11 @@ class Buffers:
         self.keep()
 
     def share(self) -> bool:
-        """Takes the shared buffers from rank 0. All ranks call this together.
+        """Broadcasts the buffers that are known to change from rank 0. Must be called on all ranks.
 
         Returns:
-            Whether this rank has no other changes. If any rank has, all must call `share_new_changes`.
+            Whether no other buffer changed on this rank. If any rank gets False, all ranks must call
+                `share_new_changes`.
         """
         current = self._current()
         fitting = {key for key, layout in self._shared.items() if key in current and _layout(current[key]) == layout}

@@ -1,10 +1,10 @@
-"""Checksums of tensors, each computed on its own device.
+"""Checksums of tensors, each computed on the tensor's device.
 
-A `Content` stands for a tensor, so a sum of the values would not do: two permutations have the same. It is `hash_bytes`
-of the memory. A GPU computes a weighted sum for each row of 4 kB instead, and the processor hashes these sums.
-Saved snapshots have both kinds, so neither may change.
+A `Content` identifies a tensor, so a plain sum is not enough: permutations have the same sum. On the CPU, the checksum
+is `hash_bytes` of the memory. A GPU instead computes a weighted sum for each 4 kB row, and the CPU hashes these sums.
+Saved snapshots contain both kinds, so neither algorithm may change.
 
-`checksum` is such a weak sum, for comparisons across devices: a processor takes 3 to 8 times as long with the weights.
+`checksum` is a plain, weaker sum for comparisons across devices: on a CPU, the weighted sum takes 3 to 8 times as long.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from seamark._torch.tensors import local
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS
 PIECE_BYTES = 32 << 20
-"""A GPU works on so much at a time, and needs twice that for the products."""
+"""The number of bytes checksummed at a time on a GPU. The intermediate products need twice as much memory."""
 HOST_PIECE_BYTES = 2 << 20
 """The number of bytes checksummed at a time on the CPU, small enough to stay in its cache."""
 
@@ -34,7 +34,7 @@ _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_s
 )
 _WRITABLE = 0x200
 _ALL_MEMORY: memoryview = _as_memoryview(1, 1 << 62, _WRITABLE)
-"""From address 1 on. A slice of it is made five times as fast as a new view."""
+"""A view of the address space from address 1. Slicing it is five times as fast as creating a new view."""
 
 hash_bytes = xxhash.xxh3_64_intdigest
 
@@ -48,7 +48,7 @@ def content_of(tensor: torch.Tensor) -> Content:
 
 
 def matches(data: torch.Tensor, content: Content) -> bool:
-    """Whether these bytes in the host's memory have this content."""
+    """Whether the bytes ``data`` in host memory have the size and checksum given by ``content``."""
     if not content.from_gpu:
         return content_of(data) == content
     # Another thread would delay the training. And the current device may be one on which this rank does not work.
@@ -60,7 +60,7 @@ def matches(data: torch.Tensor, content: Content) -> bool:
 
 
 def row_sums(tensor: torch.Tensor) -> torch.Tensor:
-    """The first half of a GPU's checksum, on the device of the tensor."""
+    """Computes the weighted row sums, the first stage of a GPU checksum, on the tensor's device."""
     size = PIECE_BYTES if tensor.is_cuda else HOST_PIECE_BYTES
     return torch.cat([sums_of_piece(joined(parts)) for parts in pieces([tensor], size)])
 
@@ -72,7 +72,10 @@ def sums_of_piece(piece: torch.Tensor) -> torch.Tensor:
 
 
 def pieces(tensors: Iterable[torch.Tensor], size: int) -> Iterator[list[torch.Tensor]]:
-    """The parts of pieces of this size: the bytes of the tensors, each filled up to whole rows with zeros."""
+    """Splits the tensors' bytes into chunks of at most ``size`` bytes, and yields each as a list of parts.
+
+    Each tensor is zero-padded to whole rows.
+    """
     parts: list[torch.Tensor] = []
     room = size
     for tensor in tensors:
@@ -89,17 +92,17 @@ def pieces(tensors: Iterable[torch.Tensor], size: int) -> Iterator[list[torch.Te
 
 
 def joined(parts: list[torch.Tensor]) -> torch.Tensor:
-    """A piece as one tensor. Only bytes that begin at a multiple of 4 can be viewed as words."""
+    """Joins the parts of a chunk into one tensor, aligned to 4 bytes so that it can be viewed as int32."""
     return parts[0] if len(parts) == 1 and not parts[0].storage_offset() % 4 else torch.cat(parts)
 
 
 def rows_in(size: int) -> int:
-    """How many sums a tensor of so many bytes has."""
+    """Returns the number of row sums for a tensor of ``size`` bytes."""
     return -(-size // ROW_BYTES)
 
 
 def content_of_sums(size: int, sums: torch.Tensor) -> Content:
-    """The second half, from `row_sums` in the host's memory."""
+    """Completes a GPU checksum by hashing the result of `row_sums`, which must be in host memory."""
     return Content(size, _hash(sums), from_gpu=True)
 
 
@@ -131,9 +134,9 @@ def _weights(device: torch.device) -> torch.Tensor:
 
 
 def checksum(tensor: torch.Tensor) -> int:
-    """The sum of the 64-bit words, which is equal for equal bits on any device and in any memory format.
+    """Returns the sum of a tensor's 64-bit words, independent of its device and memory format.
 
-    It is 0 for an empty tensor and for zeros, on which callers rely. Checkpoints have it for frozen weights.
+    Callers rely on the result being 0 for empty and all-zero tensors. Checkpoints store it for frozen weights.
     """
     if not tensor.numel():
         return 0
@@ -144,6 +147,6 @@ def checksum(tensor: torch.Tensor) -> int:
 
 
 def hash_of(state: object) -> str:
-    """Equal for equal states, also in other processes."""
+    """Returns a fingerprint of ``state`` that can be compared across processes."""
     skeleton, tensors = pack(local(state) if isinstance(state, torch.Tensor) else state)
     return repr((skeleton, [checksum(tensor) for tensor in tensors]))

@@ -1,8 +1,8 @@
-"""What DistributedDataParallel has learned in the steps so far.
+"""Saves and restores the gradient buckets and communication hook state of DistributedDataParallel.
 
 After its first step, DDP sorts the gradients into buckets by the order in which they became ready. The buckets decide
 in which order the ranks' values are added, and so the last bits of each sum. Communication hooks such as PowerSGD also
-keep a state for each bucket. A new process would make its first step with other buckets.
+keep a state for each bucket. A new process would otherwise run its first step with different buckets.
 """
 
 from __future__ import annotations
@@ -28,24 +28,27 @@ class DdpState:
         self._wrappers: list[weakref.ref[Any]] = []
 
     def find_wrappers(self) -> None:
-        """Looks for the wrappers that the script has made so far."""
+        """Finds the DDP wrappers that the script has created so far."""
         found = sorted(
             wrappers_of(self._state.all_parameters()), key=lambda ddp: self._numbers_of(ddp.module.parameters())
         )
         self._wrappers = [weakref.ref(ddp) for ddp in found]
 
     def after_step(self) -> None:
-        """Has DDP make its buckets now, and not in the next forward pass. All ranks call this together."""
+        """Makes DDP rebuild its buckets now instead of in the next forward pass. Must be called on all ranks."""
         for ddp in self._living():
             if ddp not in self._buckets and rebuild_buckets(ddp):
                 self._buckets[ddp] = self._present_buckets(ddp)
 
     def buckets(self) -> list[list[list[int]]]:
-        """For each wrapper, the numbers of the parameters in its buckets; none if it still has its first ones."""
+        """Returns the parameter indices per bucket for each wrapper; empty for a wrapper with its initial buckets."""
         return [self._buckets.get(ddp, []) for ddp in self._living()]
 
     def load_buckets(self, saved: list[list[list[int]]]) -> None:
-        """Shows DDP gradients in the saved order, which changes its hooks' states. All ranks call this together."""
+        """Recreates the saved buckets by reducing zero gradients in the saved order.
+
+        This changes the state of communication hooks. Must be called on all ranks.
+        """
         parameters = list(self._state.all_parameters())
         # A step that has run again on the way to the saved one has shown DDP an order already.
         self.after_step()
@@ -59,8 +62,8 @@ class DdpState:
                 self.after_step()
             if self._buckets.get(ddp) != buckets and (dist.get_world_size() > 2 or hook_states(ddp)):
                 tell_user(
-                    "after a restart, DDP adds up the gradients of one or two steps in another order, so the last bits "
-                    "of the result may differ. That happens with static_graph=True"
+                    "after a restart, DDP reduces the gradients of one or two steps in another order, so the last "
+                    "bits of the result may differ. That happens with static_graph=True"
                 )
 
     def state_dict(self) -> list[Any]:
@@ -71,7 +74,7 @@ class DdpState:
         ]
 
     def load_state_dict(self, saved: list[Any]) -> None:
-        """Takes them over."""
+        """Restores each DDP wrapper's buffer broadcast flag and communication hook states."""
         for ddp, (sends_buffers, *states) in zip(self._living(), saved, strict=False):
             ddp.require_forward_param_sync = sends_buffers
             for hook, state in zip(_hooks_of(ddp), states, strict=True):
@@ -88,12 +91,12 @@ class DdpState:
 
 
 def is_hook_state(thing: object) -> bool:
-    """Whether it is the state of one of torch's own communication hooks."""
+    """Whether ``thing`` is the state of one of torch's built-in communication hooks."""
     return type(thing).__module__.startswith("torch.distributed.algorithms.ddp_comm_hooks")
 
 
 def _hooks_of(ddp: Any) -> list[Value]:
-    """The states of its hooks. The script has to track that of a hook of its own."""
+    """Returns the states of the built-in communication hooks of ``ddp``. The script must track custom hook state."""
     return [_attributes(state) for state in hook_states(ddp) if is_hook_state(state)]
 
 

@@ -1,4 +1,4 @@
-"""How a state becomes bytes. Both forms are read by other releases, and no code in them runs.
+"""Serializes a state to bytes. Other releases read both formats, and loading them runs no arbitrary code.
 
 `pack` gives a *skeleton* in msgpack, and leaves the tensors where they are. A state consists of tensors and builtin
 values: None, bool, int, float, str, bytes, list, tuple, dict and OrderedDict with str or int keys. The skeleton is the
@@ -30,7 +30,7 @@ from seamark._torch.modules import STATE_METADATA
 from seamark._torch.tensors import is_sharded
 
 HEADER_LIMIT = 32 << 20
-"""Bytes of the largest skeleton."""
+"""The maximum size of a skeleton, in bytes."""
 DEPTH_LIMIT = 100
 DIMENSIONS_LIMIT = 64
 
@@ -49,7 +49,7 @@ CARRIERS: dict[int, torch.dtype] = {
     8: torch.int64,
     16: torch.complex128,
 }
-"""By size, the type as which the bits of a tensor are copied: some kernels lack some types."""
+"""Maps an element size to the dtype used to copy raw bits, because some kernels do not support all dtypes."""
 
 
 _SCALARS = {type(None), bool, float, str, bytes}
@@ -60,10 +60,11 @@ class HealingError(RuntimeError):
 
 
 def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
-    """The skeleton of a state, and its tensors, which are not copied.
+    """Splits a state into its msgpack skeleton and its tensors, which are not copied.
 
     Raises:
-        TypeError: the state has something other than tensors and builtins, or is nested too deeply; with its path.
+        TypeError: the state has something other than tensors and builtins, or is nested too deeply. The message gives
+            the path of the value.
         ValueError: the skeleton takes more than `HEADER_LIMIT` bytes.
     """
     packer = _Packer()
@@ -152,7 +153,7 @@ class _Packer:
 
 
 def unpack(skeleton: bytes | bytearray, fill: Callable[[torch.Tensor], None]) -> object:
-    """The state of a skeleton. `fill` receives the content of each tensor, in order.
+    """Rebuilds a state from its skeleton. ``fill`` is called on each new tensor, in order, to fill in its data.
 
     Raises:
         HealingError: these bytes are not a skeleton, or there is too little memory.
@@ -221,7 +222,7 @@ def _allocated(description: list[Any]) -> torch.Tensor:
 
 
 def is_dense(tensor: torch.Tensor) -> bool:
-    """Whether its memory has the values in their order."""
+    """Whether ``tensor`` is contiguous and has no pending conjugation or negation."""
     return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
 
 
@@ -231,12 +232,12 @@ def dense(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The bytes of the values in their order, on the same device. A `dense` tensor gives its own memory."""
+    """Returns a tensor's bytes as a flat uint8 tensor on the same device. A `dense` tensor is not copied."""
     return dense(tensor).as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """`bytes_of` on the host. A `dense` tensor that is there already gives its own memory."""
+    """Returns a tensor's bytes as a view of host memory. A `dense` CPU tensor is not copied."""
     bits = tensor.resolve_conj().resolve_neg().view(CARRIERS[tensor.itemsize])
     return memoryview(bytes_of(bits.cpu()).numpy())
 
@@ -252,7 +253,7 @@ def _type_name(kind: type) -> str:
 
 
 def to_bytes(state: object, limit: int = sys.maxsize) -> bytes:
-    """At most so many bytes, which are equal for equal states. Raises `NotCopied` if that is not possible."""
+    """Serializes a small state deterministically. Raises `NotCopied` if it is unsupported or over ``limit`` bytes."""
     file = io.BytesIO()
     _Writer(file, limit).dump(state)
     if file.tell() > limit:
@@ -261,12 +262,15 @@ def to_bytes(state: object, limit: int = sys.maxsize) -> bytes:
 
 
 def from_bytes(data: bytes) -> Any:
-    """The state. The bytes may be from a file, so they can call nothing but the functions that `_Writer` uses."""
+    """Deserializes the output of `to_bytes`.
+
+    The data may come from a file, so it can only call the functions that `_Writer` emits.
+    """
     return _Reader(io.BytesIO(data)).load()
 
 
 class NotCopied(Exception):
-    """The state is too large, sharded, or has other objects than tensors and builtins."""
+    """Raised when a state is too large to copy, is sharded, or contains objects other than tensors and builtins."""
 
 
 def _tensor(dtype: str, shape: tuple[int, ...], place: int, data: bytes) -> torch.Tensor:
@@ -287,7 +291,10 @@ class _Writer(pickle.Pickler):
         self._room = limit
 
     def reducer_override(self, value: Any) -> Any:
-        """Called for everything but Python's own numbers, strings and containers."""
+        """Pickles tensors, NumPy scalars and container subclasses as plain data.
+
+        Pickle calls this for everything except builtin numbers, strings and containers.
+        """
         if value is _tensor or value is _same:
             return NotImplemented
         if isinstance(value, torch.Tensor) and not is_sharded(value) and value.layout is torch.strided:
@@ -305,5 +312,5 @@ class _Writer(pickle.Pickler):
 
 class _Reader(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Called for each function in the bytes. The names are stored, and their module differs by release."""
+        """Resolves the two allowed functions by their stored names, ignoring the module, which varies by release."""
         return {"_tensor": _tensor, "_same": _same}[name]

@@ -15,12 +15,12 @@ FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.com
 
 
 def has_floats(value: object) -> bool:
-    """Whether it is a tensor that `Scan` can read."""
+    """Whether ``value`` is a strided floating-point or complex tensor that `Scan` can check."""
     return isinstance(value, torch.Tensor) and value.dtype in FLOATS and value.layout is torch.strided
 
 
 def is_finite(tensor: torch.Tensor) -> bool:
-    """For a tensor in the host's memory that `has_floats`."""
+    """Whether a CPU tensor contains no NaN or inf. The tensor must satisfy `has_floats`."""
     values = _real(tensor)
     # The sum is the quickest pass, but finite values can add up to inf.
     return math.isfinite(values.sum()) or all(map(math.isfinite, values.aminmax()))
@@ -31,10 +31,10 @@ def _real(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class Scan(Generic[Name]):
-    """Reads tensors as they are now. The processor does that at once. A GPU is not waited for.
+    """Checks the current values of tensors for NaN and inf: immediately on the CPU, asynchronously on a GPU.
 
     Attributes:
-        found: the names of those that are known by now not to be finite.
+        found: the names of the tensors found to be non-finite so far.
     """
 
     def __init__(self, tensors: Mapping[Name, torch.Tensor], but: Container[Name] = ()) -> None:

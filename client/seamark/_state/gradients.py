@@ -1,4 +1,4 @@
-"""The gradients that a step leaves for the next one, as in a loop that adds them up over several steps."""
+"""Saves and restores gradients that carry over to the next step, as with gradient accumulation."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from seamark._state.training_state import TrainingState
 from seamark._torch.tensors import from_sparse_parts, has_memory, local, sparse_parts
 
 OBSERVED_STEPS = 16
-"""After so many steps of a process, only those around a snapshot are observed."""
+"""The number of initial steps in which a process observes gradient reuse. Later, it does so only around snapshots."""
 
 
 class Gradients:
     """Finds out which gradients belong to the state.
 
-    Most loops call ``zero_grad()`` at the begin of a step, and so leave gradients that are never used again. These are
+    Most loops call ``zero_grad()`` at the start of a step, and so leave gradients that are never used again. These are
     left out once the script was seen to delete them after an update. All others are kept.
 
     Args:
         state: has the parameters and the optimizers.
-        wrappers: optimizers such as ZeRO's, of which the state has the inner one. Their step uses the gradients of all
-            ranks' parameters, so all ranks leave out the same ones, and can go on sharing the rest.
+        wrappers: optimizers such as ZeRO's, whose inner optimizer is in the state. Their step uses the gradients of all
+            ranks' parameters, so all ranks leave out the same gradients, and can keep sharing the rest.
     """
 
     def __init__(self, state: TrainingState, wrappers: Sequence[Any]) -> None:
@@ -43,12 +43,12 @@ class Gradients:
         """The optimizers of the last step whose gradients are not in `_used` yet."""
         self._count, self._keeps_all = 0, False
         self.updates_in_each_step = False
-        """Set it if only an update ends a step. Its optimizer may be one that the loop has made."""
+        """Set this if every step ends with an optimizer update, possibly by an optimizer created inside the loop."""
         self.has_updated = True
-        """Whether an optimizer has made a step in the last one, or there is no optimizer."""
+        """Whether an optimizer stepped during the last training step. Also true if there is no optimizer."""
 
     def after_step(self) -> None:
-        """Takes note of what the step has done."""
+        """Records which optimizers stepped, and which of the previous step's gradients were deleted or reused."""
         state = self._state
         stepped = [
             found for name, found in self._optimizers if state.steps_of_optimizers[name] != self._steps.get(name, 0)
@@ -74,16 +74,19 @@ class Gradients:
         }
 
     def keep_all(self) -> None:
-        """Call it if the loop has iterations without an update. It may then skip its ``zero_grad()`` now and then."""
+        """Saves all gradients from now on.
+
+        Call it if some iterations have no optimizer update, because such a loop may sometimes skip ``zero_grad()``.
+        """
         self._keeps_all = True
 
     @property
     def are_hidden(self) -> bool:
-        """Whether FSDP or Megatron may hold gradients elsewhere, until a later step uses them."""
+        """Whether FSDP or Megatron may be holding accumulated gradients outside of ``parameter.grad``."""
         return (self._state.is_sharded and not self.has_updated) or self._state.megatron.hide_gradients
 
     def packed(self) -> dict[str, Any]:
-        """The value of ``Metadata.gradients``."""
+        """Returns the gradients that a later step may use, for ``Metadata.gradients``."""
         self._note_used()
         return {
             name: sparse_parts(parameter.grad) if parameter.grad.is_sparse else local(parameter.grad)
@@ -92,7 +95,7 @@ class Gradients:
         }
 
     def load(self, packed: Mapping[str, Any]) -> None:
-        """Takes it over, into the gradients that exist."""
+        """Restores the saved gradients, in place where possible, and sets all other gradients to None."""
         for name, parameter in self._parameters:
             if name not in packed:
                 parameter.grad = None

@@ -21,7 +21,7 @@ KeyPath = tuple[Any, ...]
 
 
 def can_take(existing: Any, values: Any) -> bool:
-    """Whether a tensor can get the very bits of another one."""
+    """Whether ``values`` can be copied bitwise into the tensor ``existing``."""
     if not all(isinstance(side, torch.Tensor) and side.layout is torch.strided for side in (existing, values)):
         return False
     existing, values = local(existing), local(values)
@@ -44,13 +44,16 @@ class OptimizerTensors:
         }
 
     def fill(self, name: str, path: str, values: torch.Tensor, device: torch.device) -> torch.Tensor | None:
-        """Copies values into the tensor at this path of a ``state_dict``, and returns it; None if none fits."""
+        """Copies ``values`` into an optimizer's tensor at a ``state_dict`` path.
+
+        Returns that tensor, or None if there is no compatible tensor.
+        """
         existing = self._by_text.get((name, path))
         fits = can_take(existing, values) and local(existing).device == device
         return local(existing).copy_(values) if fits else None
 
     def put_back(self) -> None:
-        """After the load, undoes the copies that an optimizer has made."""
+        """After a load, moves the loaded values into the optimizers' original tensors and reinstalls those."""
         _put_back(self._entries(), self._tensors)
 
     def _entries(self) -> dict[str, Any]:
@@ -61,10 +64,10 @@ class OptimizerTensors:
 
 
 class FirstTensors:
-    """The tensors that tracked dicts and lists, and the settings of optimizers, have at the beginning.
+    """The initial tensors in tracked dicts and lists, and in the hyperparameters of optimizers.
 
-    One is only filled in place if the script has never replaced it. Otherwise it may be a constant of the script, as in
-    ``group["lr"] = first_rate * factor``.
+    Such a tensor is only restored in place if the script has never replaced it. Otherwise it may be a constant of the
+    script, as in ``group["lr"] = first_rate * factor``.
     """
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
@@ -95,7 +98,7 @@ class FirstTensors:
         return list(self._tensors)
 
     def put_back(self, paths: Sequence[KeyPath]) -> None:
-        """After a load, gives these the loaded values, and their places."""
+        """After a load, copies the loaded values into the initial tensors at ``paths`` and reinstalls those."""
         _put_back(self._containers(), {path: self._tensors[path] for path in paths if path in self._tensors})
 
     def _containers(self) -> dict[str, Any]:
@@ -119,7 +122,7 @@ def _tensors_in(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, to
 
 
 def _at(value: Any, path: KeyPath) -> Any:
-    """What is at a path; None if nothing is. A defaultdict gets no new key."""
+    """Returns the nested item at ``path``, or None. Never inserts a key into a defaultdict."""
     for key in path:
         is_index = isinstance(value, list) and key in range(len(value))
         value = value[key] if is_index else value.get(key) if isinstance(value, dict) else None

@@ -1,4 +1,4 @@
-"""Which ranks have equal states, and so which parts a saved state has. It is found by checksums, never assumed."""
+"""Uses checksums to find which ranks have equal states, and thus which shards a checkpoint needs."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Shard
 
 SMALL = 1 << 20
-"""Bytes. A part has such an object for each of its ranks."""
+"""The maximum size in bytes of a rank-local object that a checkpoint shard stores once for each of its ranks."""
 
 
 class Fingerprint(NamedTuple):
-    """The bytes of an object, and a number that is equal for equal objects."""
+    """The size in bytes and the checksum of an object."""
 
     size: int
     checksum: int
 
 
 class Layout(NamedTuple):
-    """How a state is saved.
+    """How a state is split into checkpoint shards.
 
     Attributes:
-        parts: by rank. Ranks with the same part have equal objects, but for those in ``by_rank``.
+        parts: the shard of each rank. Ranks with the same shard have equal objects, except for those in ``by_rank``.
         by_rank: the small objects that differ between ranks.
-        differing: the large ones that differ in a way that no device mesh describes, as pipeline stages do.
+        differing: the large objects that differ in a way that no device mesh describes, as pipeline stages do.
     """
 
     parts: list[Shard]
@@ -34,7 +34,7 @@ class Layout(NamedTuple):
 
 
 def layout_of(shards: Sequence[Shard], objects: Sequence[Mapping[str, Fingerprint]]) -> Layout:
-    """Both lists are by rank: its place in the device mesh, and the objects of its packed state."""
+    """Computes the checkpoint layout from each rank's device mesh coordinates and object fingerprints."""
     names = sorted(set().union(*objects))
     first = {shard: rank for rank, shard in reversed(list(enumerate(shards)))}
     by_rank, differing = set(), []
@@ -57,12 +57,12 @@ def layout_of(shards: Sequence[Shard], objects: Sequence[Mapping[str, Fingerprin
 
 
 def check_divisible(differing: Collection[str], before: int, now: int) -> None:
-    """Ends the job if objects that differ by rank would have to be divided in another way."""
+    """Raises `RestartAbort` if there are objects that differ by rank, because they can't be resharded."""
     names = dict.fromkeys(name.removesuffix(OFFSETS).removesuffix(OPTIMIZED).strip() for name in differing)
     if names:
         raise RestartAbort(
-            f"the saved state of {before} ranks can't be divided among these {now}, because each had its own "
-            f"{', '.join(names)}: continue with the same ranks as before, or name another directory"
+            f"the saved state of {before} ranks can't be resharded for the current {now}, because each had its "
+            f"own {', '.join(names)}: continue with the same ranks as before, or name another directory"
         )
 
 

@@ -6,14 +6,17 @@ from seamark._state.schema import Position
 
 
 def with_states(position: Position) -> Position:
-    """Release 0.2.0 saved a single state of the loader."""
+    """Upgrades a position from release 0.2.0, which saved only a single loader state."""
     if position.loader is None:
         return position
     return position._replace(loader=None, states={position.taken: position.loader})
 
 
 def with_draws(position: Position) -> Position:
-    """Release 0.3.0 saved the generators before the last two batches, and only if the last one was not used yet."""
+    """Upgrades the RNG states in a position from release 0.3.0.
+
+    That release saved the RNG state before the last two batches, and only if the last batch was still unused.
+    """
     if not (last := position.before_last):
         return position
     draws = {position.taken - 1: last.get("previous", {}), position.taken: last}
@@ -21,7 +24,10 @@ def with_draws(position: Position) -> Position:
 
 
 def with_division(position: Position, saved_ranks: int, division: tuple[int, int, bool]) -> Position:
-    """Release 0.2.0 saved only how many ranks there were, so the division is estimated from the present one."""
+    """Estimates the missing data sharding of a position from the current sharding.
+
+    Release 0.2.0 saved only the number of ranks.
+    """
     if position.division:
         return position
     ranks, samples, _ = division

@@ -1,4 +1,4 @@
-"""Where a loop without commits is, in its script and in its data."""
+"""The position of a loop without ``live.commit()``, in the script and in the data."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from seamark._torch.group import own_rank, world_size
 
 
 class LoopPlace(NamedTuple):
-    """Where a training is in its script.
+    """Identifies the loop of the script that a run is in.
 
     Attributes:
-        outer: the number of the loop among those that are in no other one, from 1.
-        epoch: the turn of that loop, if it is one of `Tracked.epochs`.
-        inner: the number of the loop in that turn, from 1; 0 outside of one.
+        outer: the number of the top-level loop, from 1.
+        epoch: the iteration of that loop, if it iterates over `Tracked.epochs`.
+        inner: the number of the nested loop in that iteration, from 1; 0 outside of a nested loop.
         has_ended: whether the innermost loop has made its last step.
     """
 
@@ -30,10 +30,10 @@ class LoopPlace(NamedTuple):
 
 @dataclass
 class LoopPosition:
-    """The loop keeps it up to date.
+    """A training loop's current position in the script and the data. The loop updates it.
 
     Attributes:
-        loaders: those of ``Tracked.data``.
+        loaders: the iterators returned by ``Tracked.data``.
         epoch: the loader whose batches are the steps, if there is one.
         epoch_begin: as ``Metadata.begin_of_the_epoch``.
     """
@@ -44,7 +44,7 @@ class LoopPosition:
     epoch_begin: dict[str, Any] | None = None
 
     def present_epoch(self) -> Epoch[Any] | None:
-        """For ``TrackedState.epoch``."""
+        """Returns the current epoch's iterator, if any. Used as ``TrackedState.epoch``."""
         return self.epoch
 
     def packed(self) -> PackedState:
@@ -56,7 +56,7 @@ class LoopPosition:
         )
 
     def packed_epoch(self) -> PackedState:
-        """The only one of them that a framework needs, which counts its epochs itself."""
+        """Packs only the position within the epoch, which suffices for a framework that counts epochs itself."""
         return entries(position_in_the_epoch=packed_position(self.epoch) if self.epoch else None)
 
 
@@ -67,7 +67,7 @@ def packed_position(batches: Batches[Any]) -> PackedPosition:
 
 
 def unpacked_position(packed: PackedPosition, loader: object, *, repeats: int, call: str) -> Position:
-    """A saved position for the present ranks. So many of its last batches are not used yet."""
+    """Unpacks a saved position for the current ranks. ``repeats`` is the number of fetched but unused batches."""
     position, now = legacy.with_draws(Position(*packed)), Division.of(loader, world_size())
     if Division(*position.division or now) == now:
         return position

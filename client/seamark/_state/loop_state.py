@@ -1,4 +1,4 @@
-"""What the engine needs to know of a training's state."""
+"""The engine's interface to the state of a run."""
 
 from __future__ import annotations
 
@@ -10,37 +10,37 @@ from seamark._state.training_state import TrainingState
 
 
 class LoopState(ABC):
-    """The objects of a training, and all else that its loop needs to go on."""
+    """The objects of a run, and everything else that its loop needs to resume."""
 
     state: TrainingState
     failures: tuple[Any, ...] = ()
-    """As ``Metadata.failures``. The engine keeps it up to date."""
+    """The current value of ``Metadata.failures``, updated by the engine."""
     is_in_last_epoch = False
-    """A loop that can't keep its final state sets it, so that its last step gets a snapshot."""
+    """Set by a loop that can't save its final state, so that its last step gets a snapshot."""
 
     @abstractmethod
     def packed(self) -> PackedState:
-        """The objects. Their tensors are not copied."""
+        """Returns the run's objects as a packed state, without copying their tensors."""
 
     @abstractmethod
     def for_snapshot(self) -> PackedState:
         """The packed objects, and everything else that a new process of this rank needs to resume."""
 
     def after_step(self) -> None:  # noqa: B027 - not every state needs it
-        """Takes note of what a step has done."""
+        """Updates the state's bookkeeping after a step."""
 
     def batches_left(self) -> int | None:
-        """The batches of the epoch after the present one; None if that is not known."""
+        """Returns the number of batches left in the epoch after the current batch, or None if unknown."""
         return None
 
 
 class CommittedState(LoopState):
-    """A state that all ranks change in the same moment, and of which they know who has which part.
+    """A state that all ranks update atomically, and whose assignment of shards to ranks is known.
 
     Attributes:
-        parts: by rank, its part of the model.
+        parts: the model shard of each rank.
         computed_in: the attempt that has computed the last step.
-        stops: whether a rank has got SIGTERM, and will end before the code behind the commit.
+        stops: whether a rank received SIGTERM and will exit before the code that follows the commit.
     """
 
     parts: list[Shard]
@@ -49,8 +49,11 @@ class CommittedState(LoopState):
 
     @abstractmethod
     def own_part(self) -> PackedState:
-        """The objects as this rank writes them to the disk."""
+        """Returns the packed objects that this rank writes to a checkpoint."""
 
     @abstractmethod
     def of_all_ranks(self) -> PackedState:
-        """What each saved part has beside these. All ranks call this together."""
+        """Gathers the entries that every checkpoint shard stores in addition to `own_part`.
+
+        Must be called on all ranks.
+        """

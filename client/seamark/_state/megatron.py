@@ -1,7 +1,8 @@
-"""What a training with Megatron-Core has beside modules and variables. Only this module uses Megatron's names.
+"""Saves the Megatron-Core state outside of modules and variables. Only this module uses Megatron's names.
 
-Its optimizers hold those of torch, whose parameters are the master weights, so they go the usual way. Checksums show
-which ranks have different tensors. The buffers of its DistributedDataParallel stay those of the new process.
+Megatron's optimizers wrap torch optimizers whose parameters are the master weights, so these are saved like any other
+optimizer. Checksums show which ranks have different tensors. A new process keeps the buffers of its own Megatron
+DistributedDataParallel.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from seamark._worker.notices import tell_user
 
 TESTED = (0, 16)
 DATA_PARALLEL = "megatron.core.distributed."
-"""The package of its wrappers around models, and of their buffers."""
+"""The package of Megatron's data-parallel model wrappers and their buffers."""
 WHOLE_OPTIMIZERS = {"ChainedOptimizer", "Float16OptimizerWithFloat16Params", "FP32Optimizer"}
-"""Their ``state_dict`` lacks nothing, and release 0.3.0 has saved it."""
+"""Megatron optimizers that are saved through their own ``state_dict``, which is complete, as in release 0.3.0."""
 UNTESTED_MODULES = {
     "transformer_engine": "Transformer Engine",
     "apex": "Apex",
     "megatron.core.optimizer.cpu_offloading": "an optimizer on the CPU",
     "emerging_optimizers": "Muon",
 }
-"""By the module of a class of a layer or an optimizer."""
+"""Names of untested features, keyed by the Python module that defines their layer or optimizer classes."""
 UNTESTED_LOOPS = {"megatron.training": "the loop of Megatron-LM", "megatron.bridge": "Megatron Bridge"}
 UNTESTED_SETTINGS = {
     "fp8": "FP8",
@@ -41,7 +42,7 @@ MAY_DIFFER = "after a fault the result may differ from that of an undisturbed ru
 
 
 def is_from(thing: object, package: str = "megatron.") -> bool:
-    """Whether its class, or a base of that, is of this package."""
+    """Whether the class of ``thing``, or one of its bases, is defined in ``package``."""
     return any(str(kind.__module__).startswith(package) for kind in type(thing).__mro__)
 
 
@@ -49,13 +50,16 @@ def is_from(thing: object, package: str = "megatron.") -> bool:
 
 
 def holds_optimizers(thing: object) -> bool:
-    """Whether it is an optimizer or a schedule of Megatron."""
+    """Whether ``thing`` is a Megatron optimizer or LR scheduler."""
     is_of_megatron = is_from(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
     return is_of_megatron and hasattr(thing, "state_dict") and (_is_optimizer(thing) or hasattr(thing, "optimizer"))
 
 
 def parts_of(name: str, thing: Any) -> dict[str, Any]:
-    """What a snapshot has of such an object, by name. The variables have the rest, such as the scale of the loss."""
+    """Returns the objects to snapshot for a Megatron optimizer or LR scheduler, by name.
+
+    The rest of its state, such as the loss scale, is saved with the script's variables.
+    """
     if not _is_optimizer(thing):
         # The schedule's own load would add the saved steps to those that it has.
         return {name: Value(thing.state_dict, vars(thing).update)}
@@ -77,7 +81,10 @@ def _is_optimizer(thing: object) -> bool:
 
 
 def get_tracker() -> dict[str, bytes]:
-    """The states of the generators for dropout in divided layers. `unknown` says if they can't be read."""
+    """Returns the states of Megatron's RNG tracker, used for dropout in tensor-parallel layers.
+
+    The result is empty if they can't be read, which `unknown` reports.
+    """
     try:
         return _tracker_as_bytes()
     except Exception:
@@ -85,7 +92,7 @@ def get_tracker() -> dict[str, bytes]:
 
 
 def set_tracker(saved: Mapping[str, bytes]) -> None:
-    """Takes them over. A CUDA graph may hold a generator, so that is not replaced."""
+    """Restores Megatron's RNG tracker. Generators are updated in place because a CUDA graph may hold them."""
     states = _tracker() if get_tracker() else {}
     for name, data in saved.items() if states else ():
         state = torch.frombuffer(bytearray(data), dtype=torch.uint8)
@@ -115,7 +122,10 @@ def _tracker_as_bytes() -> dict[str, bytes]:
 
 
 def unknown(modules: Iterable[nn.Module]) -> str:
-    """What Seamark misses in the Megatron-Core of these modules; empty if nothing, or if they are of none."""
+    """Describes a Megatron-Core API that Seamark needs for ``modules`` but can't find.
+
+    Returns an empty string if nothing is missing or the modules are not Megatron's.
+    """
     own = list(filter(is_from, modules))
     try:
         if own:
@@ -129,9 +139,10 @@ def unknown(modules: Iterable[nn.Module]) -> str:
 
 
 class _LateGather:
-    """With ``overlap_param_gather``, an update writes only this rank's part of the weights.
+    """Handles the deferred weight all-gather of Megatron's ``overlap_param_gather``.
 
-    Hooks in the next forward pass gather the rest. So a snapshot has old values there, and needs no collective.
+    An update writes only this rank's shard of the weights, and hooks in the next forward pass gather the rest. A
+    snapshot therefore holds stale values for the other shards, and needs no collective.
     """
 
     def __init__(self, wrapper: Any) -> None:
@@ -143,13 +154,13 @@ class _LateGather:
         _ = [(group.param_gather_handle, group.param_gather_dispatched) for group in self._groups]
 
     def wait(self) -> None:
-        """Has the present stream wait for the gathers that have begun."""
+        """Makes the current stream wait for the all-gathers in flight."""
         for group in self._groups:
             if group.param_gather_handle is not None:
                 group.param_gather_handle.wait()
 
     def begin_again(self, *, has_hooks: bool) -> None:
-        """Has the next forward pass gather all weights, also if an evaluation before the loop has just done so."""
+        """Makes the next forward pass all-gather the weights, even if an evaluation before the loop just did."""
         self.wait()
         for group in self._groups:
             group.param_gather_handle, group.param_gather_dispatched = None, False
@@ -182,11 +193,11 @@ class MegatronModels:
         elif own:
             self._gathers = [gather for gather in map(_LateGather, wrappers) if gather.is_used]
             if limits := " and ".join(_untested(things)):
-                tell_user(f"Seamark is not tested with {limits}: check this training with seamark verify")
+                tell_user(f"Seamark is not tested with {limits}: check this script with seamark verify")
 
     @property
     def hide_gradients(self) -> bool:
-        """Whether their buffers have gradients that no update has used yet."""
+        """Whether Megatron's gradient buffers hold gradients that no optimizer step has used yet."""
         return self._is_waiting[0]
 
     def packed(self) -> list[bool]:
@@ -197,7 +208,7 @@ class MegatronModels:
         return [bool(gather.hooks) for gather in self._gathers]
 
     def before_load(self, packed: Sequence[bool]) -> None:
-        """Takes it over. Call it before the weights are filled."""
+        """Resets the all-gathers and restores ``Metadata.gathering_hooks``. Call it before loading the weights."""
         with _guarded():
             for number, gather in enumerate(self._gathers):
                 gather.begin_again(has_hooks=packed[number] if number < len(packed) else bool(gather.hooks))
@@ -205,7 +216,7 @@ class MegatronModels:
 
 @contextlib.contextmanager
 def _guarded() -> Iterator[None]:
-    """A name that was there at the start may mean something else in another release."""
+    """Turns an AttributeError or TypeError into a warning, since Megatron's attributes may change between releases."""
     try:
         yield
     except (AttributeError, TypeError) as error:

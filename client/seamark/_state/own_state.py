@@ -1,7 +1,7 @@
-"""The small objects of a training, which may differ by rank: a best loss, a generator, a hidden state, a metric.
+"""Keeps a run's small rank-local objects, such as a best loss, an RNG, a hidden state or a metric.
 
-Each rank copies them at three moments of a step, also into its host's memory. After a fault they are put back, and a
-new process gets those of its own rank.
+Each rank copies these objects at three points in a step, and also writes the copies to host memory. After a fault the
+objects are restored, and a replacement process gets the copies of its own rank.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ log = logging.getLogger("seamark.live")
 
 
 LIMIT = 1 << 20
-"""Bytes. A larger object is not copied, because that would slow down each step."""
+"""The maximum size in bytes of an object that is copied. Copying larger objects would slow down each step."""
 
 KEPT_MOMENTS = 5
 
 
 class Moment(IntEnum):
-    """When a copy is made. `at` gives numbers that rise in the order of time."""
+    """A point in a step at which the rank-local objects are copied."""
 
     COMMITTED = 0
-    """The commit of the step before has run."""
+    """The previous step's commit has run."""
     BEGIN = 1
-    """The code after that commit has run too."""
+    """The start of the step: the code following the previous commit has run."""
     VOTE = 2
     """The gradients are complete."""
 
     def at(self, step: int) -> int:
-        """This moment of a step."""
+        """Returns a chronological sequence number for this moment in ``step``."""
         return len(Moment) * step + self
 
 
 @dataclass
 class CopyHistory:
-    """The latest copies of one rank."""
+    """The latest copies of one rank's local objects."""
 
     copies: dict[int, dict[str, Any]] = field(default_factory=dict)
     """By moment and name: the bytes of an object, or their checksum."""
@@ -59,7 +59,7 @@ class CopyHistory:
     """The objects that were seen to differ by rank."""
 
     def checksums(self, last_moment: int) -> CopyHistory:
-        """What the other ranks need to know."""
+        """Returns the history up to ``last_moment`` with checksums instead of data, to send to other ranks."""
         copies = {moment: _checksums(found) for moment, found in self.copies.items() if moment <= last_moment}
         return CopyHistory(copies, self.changed_by_commit, self.differing)
 
@@ -70,7 +70,7 @@ class CopyHistory:
 
 
 class CatchUp(NamedTuple):
-    """How the ranks get their objects of a step.
+    """The plan for restoring each rank's local objects at the start of a step.
 
     Attributes:
         leader: the rank with the newest copy.
@@ -84,10 +84,10 @@ class CatchUp(NamedTuple):
 
 
 def catch_up(histories: Sequence[CopyHistory], step: int, values: Collection[str]) -> CatchUp:
-    """The plan, which each rank computes from the same checksums.
+    """Plans how to restore the rank-local objects. Every rank gets the same plan from the same checksums.
 
     Args:
-        histories: by rank, up to the begin of the step.
+        histories: each rank's history, up to the start of the step.
         step: the next step.
         values: the objects that may differ by rank, even if all comparisons have found them equal.
     """
@@ -112,12 +112,12 @@ def catch_up(histories: Sequence[CopyHistory], step: int, values: Collection[str
 
 
 class OwnState:
-    """This rank's copies.
+    """Copies this rank's small objects during each step, and restores them after a fault.
 
     Args:
-        objects: by name, what has a ``state_dict``.
-        memory: the training's part of the host's memory; None if there is none.
-        before: the copies that this process had before the fault, if it has lived through it.
+        objects: the objects by name, each with a ``state_dict``.
+        memory: the run's area in host memory; None if there is none.
+        before: the copies that this process had before the fault, if it survived.
     """
 
     def __init__(self, objects: Mapping[str, Any], memory: HostMemory | None, before: OwnState | None) -> None:
@@ -126,12 +126,12 @@ class OwnState:
         self._area = memory.area(f"own objects {self._rank}") if memory else None
         self._history: CopyHistory = before._history if before else self._read()
         self.not_copied: set[str] = set()
-        """The objects that are too large, sharded, or have other things than tensors and builtins."""
+        """Names of objects that are too large, are sharded, or contain more than tensors and builtins."""
         self.values = {name for name, thing in objects.items() if isinstance(thing, Value)}
         """The objects that the script may change outside of a commit."""
 
     def keep(self, moment: Moment, step: int) -> None:
-        """Copies the objects."""
+        """Copies the objects for the given moment of ``step``, and writes the history to host memory."""
         if not self._objects and moment is not Moment.BEGIN:
             return
         history = self._history
@@ -152,7 +152,7 @@ class OwnState:
 
     @property
     def copied(self) -> set[str]:
-        """The names of the objects that a fault puts back."""
+        """The names of the objects that are restored after a fault."""
         return self._objects.keys() - self.not_copied
 
     def compare(self) -> set[str]:
@@ -165,18 +165,18 @@ class OwnState:
         return differing
 
     def to_save(self) -> dict[str, list[torch.Tensor | None]]:
-        """The value of ``Metadata.of_each_rank``. All ranks call this together."""
+        """Gathers the rank-local objects for ``Metadata.of_each_rank``. Must be called on all ranks."""
         differing = self.compare() | self._objects.keys() & {RANDOM_NUMBERS}
         newest = self._history.copies.get(self._history.latest, {})
         told = gather({name: newest.get(name) for name in differing}) if differing else []
         return {name: [_as_tensor(rank[name]) for rank in told] for name in sorted(differing)}
 
     def start_from(self, step: int, saved: Any) -> None:
-        """Begins with the loaded objects, and this rank's saved copies. All ranks call this together.
+        """Loads this rank's saved copies, if any, and starts a new history at ``step``. Must be called on all ranks.
 
         Args:
-            step: that of the loaded state.
-            saved: its value of ``Metadata.of_each_rank``, on the ranks that have read it.
+            step: the step of the loaded state.
+            saved: that state's ``Metadata.of_each_rank``, on the ranks that have read it.
         """
         has_saved = gather(bool(saved))
         copies = {}
@@ -186,14 +186,14 @@ class OwnState:
         self._load({name: bytes(memory_of(data)) for name, data in own.items() if data is not None})
         if self._rank == 0 and (moved := [name for name in own if len(copies[name]) != dist.get_world_size()]):
             tell_user(
-                f"each rank had its own {', '.join(moved)}, and the number of ranks has changed: the ranks continue "
-                "with those of the saved ranks with the same numbers"
+                f"each rank had its own {', '.join(moved)}, and the number of ranks has changed: each rank resumes "
+                "with the values saved under its rank number"
             )
         self._history = CopyHistory(differing=set(own))
         self.keep(Moment.BEGIN, step)
 
     def recover(self, step: int) -> bool:
-        """Puts the objects back to the begin of a step. All ranks call this together.
+        """Restores the objects to their state at the start of ``step``. Must be called on all ranks.
 
         Returns:
             Whether the code after the last commit has run on all ranks.
@@ -211,19 +211,20 @@ class OwnState:
         self.keep(Moment.BEGIN, step)
         if plan.lost[self._rank]:
             tell_user(
-                f"rank {self._rank} was lost with its host or in a commit, and has an older value or that of another "
-                f"rank for: {', '.join(sorted(plan.lost[self._rank]))}. So the result may differ"
+                f"could not restore {', '.join(sorted(plan.lost[self._rank]))} on rank {self._rank}, which was lost "
+                "with its host or in a commit. The values may be stale or come from another rank, so the result may "
+                "differ"
             )
         if self._rank == 0 and (large := sorted(self.values & self.not_copied)):
             tell_user(
-                f"{', '.join(large)} is not copied in each step, because it has more than {LIMIT >> 20} MB or other "
-                "things than tensors and plain data. So the fault has not undone changes outside of live.commit(), "
-                "and a new process has that of another rank"
+                f"{', '.join(large)} is not copied in each step, because it has more than {LIMIT >> 20} MB or objects "
+                "other than tensors and plain data. Changes outside of live.commit() were therefore not rolled back "
+                "after the fault, and a replacement process gets another rank's value"
             )
         return all(history.latest == Moment.BEGIN.at(step) for history in told)
 
     def put_back_values(self) -> None:
-        """Undoes what the code before the loop has done to them, when it runs again after a fault."""
+        """Restores the objects in `values`, undoing changes by setup code that ran again after a fault."""
         newest = self._history.copies[self._history.latest]
         self._load({name: data for name, data in newest.items() if name in self.values})
 

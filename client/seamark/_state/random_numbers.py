@@ -1,4 +1,4 @@
-"""The states of generators, and seeds that depend only on the step and the rank. Both make a step repeatable."""
+"""Saves and restores RNG state, and derives seeds from the step and rank, to make steps reproducible."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from seamark._state import megatron
 from seamark._torch import gpu
 
 BEFORE_STEPS = -(2**62)
-"""In place of a step: the random numbers between `CallWrapper.live` and the first step. They are equal on all ranks."""
+"""The pseudo step number that seeds the code between `CallWrapper.live` and the first step, equally on all ranks."""
 
 RANDOM_NUMBERS = "random numbers"
-"""The name of the global generators among the objects of a training, if Seamark does not seed them."""
+"""The object name under which the global RNG state is kept if Seamark does not reseed the RNGs."""
 MT19937_BYTES = 4 * 625
 """The size of a Mersenne Twister state: 624 words and the current position in them."""
 
@@ -29,11 +29,11 @@ _last_of_numpy: tuple[bytes | None, tuple[Any, ...]] = None, ()
 
 
 class Seeds(NamedTuple):
-    """The seeds of a training.
+    """The seeds of a run.
 
     Attributes:
         setup: for the code before the first step, and for the loaders.
-        steps: for the steps. It is another one if the script seeds again before its loop.
+        steps: for the steps. It differs from ``setup`` if the script seeds again before its loop.
         twins: by rank, the first rank to which the script has given the same seed.
     """
 
@@ -43,11 +43,11 @@ class Seeds(NamedTuple):
 
     @classmethod
     def of_script(cls, by_rank: Sequence[int]) -> Seeds:
-        """From ``torch.initial_seed()`` of each rank."""
+        """Creates the seeds from each rank's ``torch.initial_seed()``."""
         return cls(by_rank[0] % 2**63, by_rank[0] % 2**63, [by_rank.index(seed) for seed in by_rank])
 
     def twin_of(self, rank: int) -> int:
-        """Ranks that have joined later repeat the pattern."""
+        """Returns the lowest rank with the same seed as ``rank``. Ranks added later repeat the original pattern."""
         return self.twins[rank % len(self.twins)] + rank - rank % len(self.twins)
 
 
@@ -69,7 +69,7 @@ def get_random_numbers() -> dict[str, Any]:
 
 
 def _numpy_state() -> tuple[Any, ...]:
-    """numpy takes 0.1 ms for its state, so that is only asked for if the generator's memory has changed."""
+    """Returns NumPy's global RNG state. Reading it takes 0.1 ms, so it is cached until the RNG's memory changes."""
     global _last_of_numpy
     bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
     memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if type(bits) is np.random.MT19937 else None
@@ -81,7 +81,7 @@ def _numpy_state() -> tuple[Any, ...]:
 
 
 def put_back_random_numbers(states: dict[str, Any]) -> None:
-    """Undoes what was drawn since `get_random_numbers`. A generator that has no entry stays as it is."""
+    """Restores RNG states from `get_random_numbers`. RNGs without an entry are left unchanged."""
     global _last_of_numpy
     _last_of_numpy = None, ()
     for name, set_to in (("torch", torch.set_rng_state), ("random", random.setstate), ("numpy", np.random.set_state)):
@@ -109,18 +109,18 @@ def drawn_from(before: dict[str, Any]) -> dict[str, Any]:
 
 
 def global_generators() -> dict[str, Any]:
-    """The objects behind the functions of torch, numpy and ``random``."""
+    """Returns the global RNG objects of torch, numpy and ``random``."""
     return {"torch": torch.default_generator, "random": random.seed.__self__, "numpy": np.random.get_state.__self__}  # type: ignore[attr-defined]
 
 
 def is_generator(kind: type) -> bool:
-    """Whether `state_of` knows this class."""
+    """Whether ``kind`` is an RNG class that `state_of` supports."""
     known = torch.Generator, random.Random, np.random.RandomState, np.random.Generator
     return issubclass(kind, known) and not issubclass(kind, random.SystemRandom)
 
 
 def state_of(generator: Any) -> Any:
-    """The state of a generator, as plain data with few values."""
+    """Returns the state of an RNG as compact plain data."""
     if isinstance(generator, torch.Generator):
         return generator.get_state().numpy().tobytes()
     if isinstance(generator, random.Random):
@@ -131,7 +131,7 @@ def state_of(generator: Any) -> Any:
 
 
 def set_state(generator: Any, state: Any) -> None:
-    """Gives a generator such a state."""
+    """Restores an RNG from the result of `state_of`."""
     if isinstance(generator, torch.Generator):
         generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
     elif isinstance(generator, random.Random):
@@ -155,7 +155,7 @@ def _with_arrays(state: Any) -> Any:
 
 
 def set_random_numbers(seed: int, step: int, rank: int) -> None:
-    """Sets the generators of torch, numpy and ``random``."""
+    """Seeds the RNGs of torch, numpy and ``random`` from ``seed``, ``step`` and ``rank``."""
     mixed = mixed_seed(seed, step, rank)
     _seed_host(mixed)
     # Before CUDA has started, torch keeps the seed for later, which is too slow for each step.
@@ -165,7 +165,7 @@ def set_random_numbers(seed: int, step: int, rank: int) -> None:
 
 @contextmanager
 def own_random_numbers(seed: int) -> Iterator[None]:
-    """Seeds the generators of the CPU for the block. Afterwards they go on as if the block had drawn nothing."""
+    """Seeds the CPU RNGs inside the block, and restores their previous state afterwards."""
     of_torch, of_python, of_numpy = torch.get_rng_state(), random.getstate(), np.random.get_state()
     try:
         _seed_host(seed)
@@ -184,5 +184,5 @@ def _seed_host(seed: int) -> None:
 
 
 def mixed_seed(seed: int, number: int, rank: int) -> int:
-    """A seed of 32 bits: torch's generator for the CPU and numpy take no more."""
+    """Hashes the arguments into a 32-bit seed, the maximum that numpy and torch's CPU generator use."""
     return zlib.crc32(struct.pack("<qqq", seed, number, rank))

@@ -1,6 +1,6 @@
-"""Makes one rank's part of a state from parts that were saved with another number of shards.
+"""Builds one rank's shard of a state from a checkpoint with a different number of shards.
 
-Each part has the offsets of its tensors in the whole ones, so a part is copied to wherever it overlaps the new one.
+Each saved shard records its offsets in the full tensors, and is copied wherever it overlaps the new shard.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from seamark._torch.tensors import offset_of
 
 
 class Indivisible(RuntimeError):
-    """A saved state can't be divided among the present ranks."""
+    """Raised when a saved state can't be resharded for the current ranks."""
 
 
 class NewPart:
-    """The part of a state that a rank gets.
+    """Assembles one rank's new shard from the saved shards.
 
     Args:
         wanted: the packed state of the new objects. Its tensors only tell the shapes.
@@ -32,13 +32,13 @@ class NewPart:
         self._wanted = wanted
         self._state: dict[str, Any] = {}
         self._missing: dict[int, tuple[str, int]] = {}
-        """By tensor: its name, and how many of its elements were not in any part so far."""
+        """Maps the id of each new tensor to its name and the number of elements not yet filled."""
 
     def add(self, saved: Mapping[str, Any]) -> None:
-        """Takes what this rank needs from a saved part.
+        """Copies the data that this rank needs from one saved shard.
 
         Raises:
-            Indivisible: the part has no offsets, because an older Seamark saved it, or it is of another model.
+            Indivisible: the shard has no offsets, because an older Seamark saved it, or it belongs to another model.
         """
         for name, value in saved.items():
             if name + OFFSETS in self._wanted:
@@ -57,8 +57,8 @@ class NewPart:
                             into[field] = item
             elif name + OPTIMIZED in self._wanted:
                 raise Indivisible(
-                    f"the saved state can't be divided again, because the state_dict() of {name} has a format of its "
-                    "own: continue with as many shards as before"
+                    f"the saved state can't be resharded, because the state_dict() of {name} has a format of its own: "
+                    "continue with as many shards as before"
                 )
             elif name == KEYS["by_rank"]:
                 self._state.setdefault(name, {}).update(value)
@@ -66,10 +66,10 @@ class NewPart:
                 self._state.setdefault(name, value)
 
     def state(self) -> dict[str, Any]:
-        """The packed state.
+        """Returns the assembled shard as a packed state.
 
         Raises:
-            Indivisible: the parts did not have all of it.
+            Indivisible: the saved shards did not cover all elements.
         """
         for name, missing in self._missing.values():
             if missing > 0:
@@ -85,12 +85,12 @@ class NewPart:
         field: str,
         saved: Mapping[str, Any],
     ) -> None:
-        """Copies what a saved tensor has of the new one, which is as large as a parameter of a model."""
+        """Copies the overlap of a saved tensor into ``into[field]``, which is shaped like parameter ``key``."""
         name = f"{model}.{key}"
         if field not in values or key not in saved.get(model + OFFSETS, {}):
             raise Indivisible(
-                f"the saved state can't be divided again: it does not tell where its part of {name} begins. Continue "
-                "with as many shards as before, or delete it"
+                f"the saved state can't be resharded: it does not tell where its part of {name} begins. Continue with "
+                "as many shards as before, or delete it"
             )
         source, shape = values[field], self._wanted[model][key].shape
         if field not in into:
@@ -100,8 +100,8 @@ class NewPart:
             is_same_place = self._wanted[model + OFFSETS][key] == saved[model + OFFSETS][key]
             if is_same_place and checksum(source) != checksum(into[field]):
                 raise Indivisible(
-                    f"the saved state can't be divided again, because each rank had its own {name}: continue with as "
-                    "many ranks as before"
+                    f"the saved state can't be resharded, because each rank had its own {name}: continue with as many "
+                    "ranks as before"
                 )
         copied = copy_overlap(into[field], self._wanted[model + OFFSETS][key], source, saved[model + OFFSETS][key])
         self._missing[id(into[field])] = name, self._missing[id(into[field])][1] - copied
@@ -122,5 +122,5 @@ def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, so
 
 
 def offsets(parameters: Mapping[str, Any]) -> dict[str, list[int]]:
-    """Where the part of each parameter begins that this rank has."""
+    """Returns the offset of this rank's shard in each parameter."""
     return {key: offset_of(parameter) for key, parameter in parameters.items()}

@@ -1,7 +1,7 @@
-"""Compares a state that is captured right after a restore with the snapshot that was restored.
+"""Verifies a restore by capturing the state again and comparing it with the snapshot.
 
-It finds an object whose ``load_state_dict`` drops or changes something, and a variable that has not got its value. Of a
-large tensor it compares a sample. It can't find what no snapshot has.
+This detects objects whose ``load_state_dict`` drops or changes something, and variables that were not restored. Large
+tensors are only sampled. State that the snapshot does not contain can't be checked.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from seamark._state.variables.kinds import ATTRIBUTES, SCALARS, SLOTS
 
 
 def is_restored(saved: Any, now: Any) -> bool:
-    """Whether a builtin state has all values of a saved one. It may have further keys, as after an upgrade."""
+    """Whether the plain state ``now`` contains all values of ``saved``. It may have extra keys, as after an upgrade."""
     if isinstance(saved, torch.Tensor) and isinstance(now, torch.Tensor):
         # A training may continue in another precision.
         return saved.shape == now.shape and (saved.dtype != now.dtype or digest_of_batch(saved) == digest_of_batch(now))

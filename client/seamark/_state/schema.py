@@ -18,29 +18,29 @@ if TYPE_CHECKING:
 PackedState = dict[str, Any]
 
 Shard = tuple[int, ...]
-"""A part of the model: the place of a rank among those that share one; empty for a whole model."""
+"""Identifies a model shard by its coordinates in the sharded mesh dimensions; empty for an unsharded model."""
 
 PackedPosition = tuple[Any, ...]
 """The fields of a `Position`."""
 
 BUFFERS = " buffers"
-"""Behind the name of a model: its buffers."""
+"""The suffix on a model's name for the key that holds its buffers."""
 
 OFFSETS = " offsets"
-"""Behind the name of a model: for each parameter, where this part of it begins."""
+"""The suffix on a model's name for the key that holds this shard's offset in each parameter."""
 
 OPTIMIZED = " parameters"
-"""Behind the name of an optimizer: the model and the name of each of its parameters, in order."""
+"""The suffix on an optimizer's name for the key that lists the model and name of each of its parameters, in order."""
 
 LARGE_VARIABLES = "large tensors of the variables"
-"""The key of those that are too large for ``Metadata.variables``, of which each part has that of all its ranks."""
+"""The key for tensors that are too large for ``Metadata.variables``, which a shard stores for each of its ranks."""
 
 WITHOUT_MODEL = " without a model"
-"""Behind the name of an optimizer: its parameters that no model has."""
+"""The suffix on an optimizer's name for the key that holds its parameters that belong to no model."""
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Stands for the bytes of a tensor. ``from_gpu`` says how ``checksums.py`` computes the checksum."""
+    """The size and checksum of a tensor's bytes. ``from_gpu`` selects the algorithm in ``checksums.py``."""
 
     size: int
     checksum: int
@@ -56,16 +56,16 @@ class Position(NamedTuple):
         total: the batches that were taken in all epochs.
         loader: None, except in the positions that ``legacy`` reads.
         generator: the first seed of the loader's random number generator, if it has one.
-        states: by ``taken``, the loader's own state at the begin of the epoch, and its two latest ones.
-        digests: by ``taken``, those of the epoch's first batch and of the latest ones.
+        states: the loader's state at the start of the epoch and its two latest states, keyed by ``taken``.
+        digests: checksums of the epoch's first batch and its latest batches, keyed by ``taken``.
         rank: whose position it is.
         division: the fields of a ``positions.Division``.
-        random_numbers: without a seed, the states of the generators at the begin of the epoch.
+        random_numbers: without a seed, the RNG state at the start of the epoch.
         before_last: None, except in the positions that ``legacy`` reads.
-        draws: without a seed, by ``taken``, the generators before the latest batches that have drawn from them.
+        draws: without a seed, the RNG state before each recent batch that used an RNG, keyed by ``taken``.
         is_last_unused: whether the last batch has to be given again.
-        counters: the loader's counters and own generators at the begin of the epoch (``loaders/counters.py``).
-        passes: those over DataLoaders that the epoch has made (``loaders/passes.py``).
+        counters: the loader's counters and private RNGs at the start of the epoch (``loaders/counters.py``).
+        passes: the state of the epoch's passes over DataLoaders (``loaders/passes.py``).
     """
 
     epoch: int = 0
@@ -90,11 +90,11 @@ class Metadata(TypedDict, total=False):
 
     # --- of all trainings ---
     flags: dict[str, bool]
-    """Where the script has changed ``training`` or ``requires_grad``."""
+    """The ``training`` and ``requires_grad`` flags that the script has changed, by fully qualified name."""
     first_settings: dict[str, str]
-    """The hyperparameters and schedules with which the training began."""
+    """The hyperparameters and LR scheduler settings at the start of the run."""
     on_a_GPU: dict[str, list[str]]
-    """By name, which tensors of the objects other than models were on a GPU."""
+    """For each object other than a model, the paths of its tensors that were on a GPU."""
     changed_in_place: list[tuple[Any, ...]]
     """The paths of the tensors in dicts, lists and optimizers' settings that the script has never replaced."""
     replacing_optimizers: list[str]
@@ -104,15 +104,15 @@ class Metadata(TypedDict, total=False):
     own_positions: list[PackedPosition]
     """This rank's position in each loader of ``data()``."""
     workers: list[tuple[Any, ...]]
-    """The persistent workers of all other loaders (``loaders/process_loaders.py``)."""
+    """The persistent worker states of loaders that have no saved position (``loaders/process_loaders.py``)."""
 
     # --- on the disk ---
     parts: list[Shard]
-    """By rank, the part that it had."""
+    """The shard that each rank held."""
     attempt: str | None
-    """Equal in all parts that belong together. A whole model may have none."""
+    """An id shared by all shards of the same checkpoint. May be absent for an unsharded model."""
     differing: list[str]
-    """The large objects that differ by rank without a device mesh. With any, only the same ranks can continue."""
+    """Large objects that differ by rank without a device mesh. If there are any, the state can't be resharded."""
     by_rank: dict[int, PackedState]
     """For each rank of this part, the small objects that differ between the ranks."""
 
@@ -120,15 +120,15 @@ class Metadata(TypedDict, total=False):
     objects: str
     """JSON with the class of each object, the whole shape of each parameter, and what an export needs of each model."""
     gradients: dict[str, Any]
-    """By the full names of parameters, the gradients that the next step adds to. A sparse one is a tuple."""
+    """Accumulated gradients that the next step adds to, by parameter name. A sparse gradient is a tuple."""
     buckets: list[list[list[int]]]
     """For each DistributedDataParallel, the numbers of the parameters in its buckets."""
     gathering_hooks: list[bool]
-    """For each of Megatron's that gathers the weights in the forward pass, whether its hooks for that are on."""
+    """For each Megatron DDP wrapper that all-gathers weights in the forward pass, whether its hooks are enabled."""
     variables: dict[str, Any]
-    """What has changed in the script's variables, and in the objects beside their states (``variables``)."""
+    """Changes to the script's variables, and to attributes outside of the objects' state dicts (``variables``)."""
     levels: list[dict[str, Any]]
-    """The script's own loops that are running, from the outside in (``integrations/own_loops``)."""
+    """The running custom loops, outermost first (``integrations/own_loops``)."""
     loop_without_optimizer: str
     """The site of the loop in which each backward pass counts as an update."""
     endless_passes: list[dict[str, Any]]
@@ -142,11 +142,11 @@ class Metadata(TypedDict, total=False):
     place: tuple[Any, ...]
     """The fields of a ``LoopPlace``."""
     begin_of_the_epoch: dict[str, Any] | None
-    """The generators and small objects with which the epoch began, and under "entry" those of its inner loop."""
+    """The RNG state and small objects at the start of the epoch and, under "entry", at the start of its inner loop."""
     loop: tuple[bool, dict[str, Any]]
     """Whether a framework's training has ended, and the counters of its loop."""
     frozen_weights: tuple[Any, ...] | None
-    """Enough of the weights that are left out to tell whether a new process has the same ones."""
+    """A fingerprint of the omitted frozen weights, to check that a new process has loaded the same weights."""
     unchanged: dict[str, dict[str, int]]
     """By entry and name, the checksums of the tensors that a custom loop has left out (``unchanged.py``)."""
     failures: tuple[Any, ...]
@@ -156,13 +156,13 @@ class Metadata(TypedDict, total=False):
     seeds: tuple[Any, ...]
     """The fields of ``Seeds``."""
     positions: tuple[int, list[list[PackedPosition]]] | None
-    """A step, and each rank's positions at its begin."""
+    """A step, and each rank's loader positions at its start."""
     workers_of_ranks: list[list[tuple[Any, ...]]]
-    """By rank, its ``workers``."""
+    """The ``workers`` field of each rank."""
     of_each_rank: dict[str, list[torch.Tensor | None]]
     """By name and rank, the bytes of the small objects that differ by rank."""
     stopped_in_the_commit: bool
-    """Whether ranks have ended before the code after the commit."""
+    """Whether ranks exited inside the commit, before running the code that follows it."""
 
 
 KEYS = {field: " " + field.replace("_", " ") for field in Metadata.__annotations__}
@@ -174,5 +174,5 @@ def entries(**fields: Unpack[Metadata]) -> PackedState:
 
 
 def metadata(state: Mapping[str, Any]) -> Metadata:
-    """The fields that a packed state has."""
+    """Extracts the `Metadata` fields from a packed state."""
     return cast(Metadata, {field: state[key] for field, key in KEYS.items() if key in state})

@@ -1,7 +1,7 @@
-"""What a script may change in a step beside weights: hyperparameters, schedules, ``eval()`` and ``requires_grad``.
+"""Tracks settings that a step may change: hyperparameters, LR schedulers, ``eval()`` and ``requires_grad``.
 
-An interrupted step begins again, so that a change would be made twice, or on some ranks only. After a fault, everything
-is put back to the last committed step.
+An interrupted step runs again, so a change could be applied twice, or on only some ranks. After a fault, all settings
+are therefore rolled back to the last committed step.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class Settings:
         self.keep()
         self._built = self._committed
         self.first = self.described()
-        """The hyperparameters and schedules with which the training began."""
+        """The hyperparameters and LR scheduler settings at the start of the run."""
 
     def keep(self) -> None:
-        """Remembers the present settings: the step is committed."""
+        """Records the current settings as committed."""
         self._committed: dict[str, bool] = {name: getattr(*flag) for name, flag in self._flags.items()}
         self._hyperparameters = {name: _hyperparameters(optimizer) for name, optimizer in self._optimizers.items()}
         self._states = {name: copy.deepcopy(schedule.state_dict()) for name, schedule in self._schedules.items()}
@@ -63,13 +63,13 @@ class Settings:
         return {name: value for name, value in self._committed.items() if value != self._built[name]}
 
     def set_flags(self, flags: Mapping[str, bool]) -> None:
-        """Sets flags by their full names."""
+        """Sets ``training`` and ``requires_grad`` flags by their fully qualified names."""
         for name, value in flags.items():
             if name in self._flags and getattr(*self._flags[name]) != value:
                 setattr(*self._flags[name], value)
 
     def reset_flags(self) -> None:
-        """Sets the flags as they were at the beginning."""
+        """Resets the ``training`` and ``requires_grad`` flags to their initial values."""
         self.set_flags(self._built)
 
     def unfreeze(self) -> None:
@@ -79,12 +79,12 @@ class Settings:
         self.set_flags(dict.fromkeys(self._unfrozen, True))
 
     def freeze_again(self) -> None:
-        """Undoes `unfreeze`: the loop goes on."""
+        """Freezes the parameters that `unfreeze` unfroze. Called when the loop resumes."""
         self.set_flags(dict.fromkeys(self._unfrozen, False))
         self._unfrozen = []
 
     def described(self) -> dict[str, str]:
-        """The committed hyperparameters and the settings of the schedules, as text for the user."""
+        """Returns the committed hyperparameters and LR scheduler settings as text for the user."""
         found = {f"{name} {key}": value for name, state in self._states.items() for key, value in state.items()}
         for name, groups in self._hyperparameters.items():
             for number, group in enumerate(groups):
@@ -99,7 +99,7 @@ class Settings:
         return {name: str(to_builtin(found[name])) for name in builtin}
 
     def changed(self) -> str:
-        """A schedule or optimizer with other settings than at the last committed step; empty if there is none."""
+        """Names an LR scheduler or optimizer whose settings changed since the last commit; empty if none did."""
         for name, schedule in self._schedules.items():
             if getattr(schedule, "last_epoch", None) != self._states[name].get("last_epoch"):
                 return name
@@ -116,7 +116,7 @@ def name_continuation(step: int, directory: str, wanted: Mapping[str, str], save
     replaced = [
         f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
     ]
-    settings = f", with its first settings: {some(replaced, '; ')}. For a new training, name another directory"
+    settings = f", with its original settings: {some(replaced, '; ')}. For a new run, name another directory"
     tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
 
 

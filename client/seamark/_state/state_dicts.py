@@ -59,7 +59,7 @@ def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
 
 
 def sharded_as(entry: dict[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
-    """What an optimizer keeps for a parameter, with sharded tensors where they have the shape of its shard."""
+    """Converts a parameter's optimizer state to DTensors wherever it has the shape of the parameter's shard."""
 
     def fits(value: Any) -> bool:
         is_local = isinstance(value, torch.Tensor) and not is_sharded(value)
@@ -74,15 +74,15 @@ def has_torch_format(state: Any) -> bool:
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, devices: bool) -> None:
-    """Loads an optimizer's state so that it computes as it did where the state comes from.
+    """Loads an optimizer's state, preserving the dtypes, devices and strides needed for identical results.
 
-    torch gives each tensor the type and the device of its parameter, which would round master weights. And tensors
-    travel without their strides, on which fused optimizers rely.
+    torch gives each tensor the type and the device of its parameter, which would round master weights. Tensors are also
+    serialized without their strides, on which fused optimizers rely.
 
     Args:
-        optimizer: gets the state.
+        optimizer: the optimizer to load into.
         state: as `to_builtin` returns it.
-        types, devices: whether the tensors of the state have the right ones.
+        types, devices: whether to keep the dtypes and the devices of the tensors in ``state``.
     """
     state = for_optimizer(state, optimizer)
     with _same_containers(optimizer):
@@ -109,7 +109,10 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
 
 @contextlib.contextmanager
 def _same_containers(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """torch replaces the groups and the state, which a wrapper or a variable of the script may have too."""
+    """Keeps the identity of an optimizer's ``state`` and ``param_groups`` across ``load_state_dict``.
+
+    torch replaces both, but a wrapper or a script variable may still refer to the originals.
+    """
     is_plain = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
     state, groups = optimizer.state, optimizer.param_groups
     yield
@@ -126,7 +129,7 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
 
 
 def unprepared(owner: object) -> object:
-    """The optimizer or schedule inside an object from Accelerate's ``prepare``, which has no state of its own."""
+    """Unwraps an optimizer or LR scheduler from Accelerate's ``prepare``. The wrapper has no state of its own."""
     inside = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(owner).__name__)
     return getattr(owner, inside) if inside else owner
 

@@ -12,14 +12,14 @@ import torch
 
 
 class Value(NamedTuple):
-    """An object that the script may change anywhere in a step, and differently on each rank."""
+    """A ``state_dict`` adapter for an object that may change anywhere in a step, and differently on each rank."""
 
     state_dict: Callable[[], Any]
     load_state_dict: Callable[[Any], object]
 
 
 def as_value(thing: Any) -> Value | None:
-    """Access to the state of a dict, a list or a generator; None for anything else."""
+    """Returns a ``state_dict`` adapter for a dict, list or RNG, and None for anything else."""
     if hasattr(thing, "state_dict"):
         return None
     if isinstance(thing, dict | list):
@@ -43,7 +43,10 @@ def builtin_state_of(generator: np.random.RandomState) -> tuple[Any, ...]:
 
 
 def as_metric(module: Any) -> Value | None:
-    """Access to the sums of a metric, which its own ``state_dict`` leaves out; None for another module."""
+    """Returns an adapter for a torchmetrics metric's accumulators, which its ``state_dict`` omits.
+
+    Returns None for other modules.
+    """
     if not issubclass(type(module), getattr(sys.modules.get("torchmetrics"), "Metric", ())):
         return None
 
@@ -56,7 +59,10 @@ def as_metric(module: Any) -> Value | None:
 
 
 def _fill(container: Any, state: Any, filled: set[int]) -> None:
-    """Changes a dict or list in place, and those in a dict too, because the script may have variables for them."""
+    """Loads ``state`` into a dict or list in place.
+
+    Containers nested in a dict are also updated in place, because the script may hold references to them.
+    """
     filled.add(id(container))
     if isinstance(container, list):
         container[:] = state

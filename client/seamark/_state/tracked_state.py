@@ -41,15 +41,15 @@ HOOKS = "state of DDP's communication hook"
 
 
 class TrackedState(LoopState):
-    """The objects of a training, by the names that the script has given them.
+    """Packs and restores the tracked objects of a run, under the names that the script gave them.
 
     Args:
         given: the objects.
         position: returns the entries that say where the loop is.
-        left_out: the ids of parameters that are no part of the state.
+        left_out: the ids of parameters to exclude from the state.
 
     Raises:
-        TypeError: one of them can't be saved.
+        TypeError: one of the objects can't be saved.
     """
 
     is_cut_short = False
@@ -69,13 +69,13 @@ class TrackedState(LoopState):
         self.gradients = Gradients(self.state, [thing for thing in optimizers if hasattr(thing, "optim")])
         self._ddp = DdpState(self.state)
         self.variables: Variables | None = None
-        """After `keep_variables`."""
+        """The script's tracked variables; None until `keep_variables` is called."""
         self.unchanged = UnchangedTensors(self.state)
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
         watch_loaders()
         self.whole = whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
-        """By id, the objects of which the packed state has all, so that the variables need not look into them."""
+        """Objects that the packed state covers completely, keyed by id. Variable tracking skips them."""
         self.has_whole: Callable[[object], bool] = lambda thing: id(thing) in whole
         self._of_torch = {HOOKS, *(name for name, thing in objects.items() if _has_torch_state(thing))}
         find_earlier_wrappers()
@@ -87,7 +87,7 @@ class TrackedState(LoopState):
         self._as_json = json.dumps(self._described)
 
     def begin_loop(self) -> None:
-        """Follows what the script has done since ``track``, or since its last loop."""
+        """Picks up new DDP wrappers and checks for parameters replaced since ``track`` or the previous loop."""
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
         for name, model in self.state.models():
@@ -103,7 +103,7 @@ class TrackedState(LoopState):
             self.variables.begin_loop()
 
     def keep_variables(self, variables: Variables) -> None:
-        """From now on, snapshots have what changes beside the states. Call it before the first update."""
+        """Adds the script's changed variables to all later snapshots. Call it before the first update."""
         state, self.variables = self.state, variables
         variables.has_whole_data_sets = endless.has_data_set_in_process
         # The script may have named a model without its wrapper.
@@ -122,7 +122,10 @@ class TrackedState(LoopState):
         self._leave_out_scalers()
 
     def _leave_out_scalers(self) -> None:
-        """A GradScaler replaces its dict of stages at each update, and leaves the middle of a step in the old one."""
+        """Excludes GradScaler internals from variable tracking.
+
+        A scaler replaces its per-optimizer stage dict at each update, which leaves mid-step state in the old dict.
+        """
         if self.variables:
             scalers = (thing for thing in self.whole.values() if isinstance(thing, torch.amp.GradScaler))
             self.variables.baseline.leave_out_contents(scalers)
@@ -139,7 +142,7 @@ class TrackedState(LoopState):
         return self.is_cut_short or self.gradients.are_hidden or bool(self.state.scaler_stages())
 
     def before_snapshot(self) -> None:
-        """All ranks call this together, before each vote."""
+        """Finalizes DDP's gradient buckets. Must be called on all ranks before each snapshot vote."""
         self._ddp.after_step()
 
     def packed(self) -> PackedState:
@@ -163,12 +166,12 @@ class TrackedState(LoopState):
         return self.unchanged.left_out_of(packed) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
-        """Ends the job if a packed state is of other objects. All ranks call this together."""
+        """Raises `RestartAbort` if a saved state does not match the tracked objects. Must be called on all ranks."""
         for difference in filter(None, gather(next(self._differences(saved), ""))):
             raise does_not_fit(where, difference)
 
     def load(self, saved: Mapping[str, Any], where: str) -> None:
-        """Takes over a packed state, and keeps none of its tensors. All ranks call this together."""
+        """Loads a packed state without keeping references to its tensors. Must be called on all ranks."""
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
         self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
@@ -206,7 +209,7 @@ class TrackedState(LoopState):
         self.gradients.load(metadata(saved).get("gradients", {}))
 
     def preview(self, saved: Mapping[str, Any]) -> None:
-        """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
+        """Loads only the weights, buffers, dicts and lists, for the code that runs before the resumed loop."""
         _reshard(self.state.objects)
         self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
@@ -215,7 +218,7 @@ class TrackedState(LoopState):
                 value.load_state_dict(self.state.on_devices(name, copied(saved[name]), saved))
 
     def moment(self) -> dict[str, Any]:
-        """A copy of all that is small, for the script's code between two loops. It runs again after a fault."""
+        """Copies the small state that the code between two loops needs when it runs again after a fault."""
         self.state.settings.keep()
         return {
             "rank": own_rank(),
@@ -228,7 +231,7 @@ class TrackedState(LoopState):
         }
 
     def go_back(self, moment: Mapping[str, Any], later: Mapping[str, Any]) -> None:
-        """Takes it over, after `preview`. The later state has the variables that were too large for it."""
+        """Restores the result of `moment`, after `preview`. Variables too large for it come from ``later``."""
         self._load_small(moment["objects"])
         # Release 0.3.0 has saved none of the next three.
         self.state.settings.set_flags(moment.get("flags", {}))
@@ -272,7 +275,7 @@ class TrackedState(LoopState):
             elif before["objects"].get(name, kind) != kind:
                 yield f"{name} was of the class {before['objects'][name]}, and is of the class {kind} now"
         yield from (
-            f"it has {name}, which the script has not" for name in before["objects"] if name not in now["objects"]
+            f"it has {name}, which the script does not have" for name in before["objects"] if name not in now["objects"]
         )
         yield from (
             f"it has {name}, which is missing now" for name in before["parameters"] if name not in now["parameters"]
@@ -289,7 +292,7 @@ class TrackedState(LoopState):
 
 
 def unsavable(state: Mapping[str, Any]) -> str:
-    """What a packed state has beside tensors and plain data, and where; empty if there is nothing."""
+    """Describes the first value in a packed state that is not a tensor or plain data; empty if there is none."""
     try:
         for name, value in state.items():
             pack({name: value})
@@ -299,7 +302,7 @@ def unsavable(state: Mapping[str, Any]) -> str:
 
 
 def does_not_fit(where: str, difference: str) -> RestartAbort:
-    """The error for a saved state of other objects."""
+    """Returns the error for a saved state that does not match the script's objects."""
     return RestartAbort(
         f"the saved state in {where} does not fit this script: {difference}. Continue with the script that has saved "
         "it, or start again in another directory"
@@ -325,7 +328,7 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
 
 
 def _has_torch_state(thing: object) -> bool:
-    """Whether it is an optimizer whose ``state_dict`` is known to have all of its ``state``."""
+    """Whether ``thing`` is an optimizer whose ``state_dict`` is known to have all of its ``state``."""
     return getattr(type(thing), "state_dict", None) is torch.optim.Optimizer.state_dict
 
 
@@ -336,12 +339,15 @@ def _is_whole(thing: Any) -> bool:
 
 
 def _kind_of(thing: object) -> str:
-    """The class, if another one would take the saved state without an error and then compute something else."""
+    """Returns the class name of an optimizer or LR scheduler, and otherwise an empty string.
+
+    A different class would load their state without an error but compute different results.
+    """
     return type(thing).__name__ if isinstance(thing, torch.optim.Optimizer | LRScheduler) else ""
 
 
 def _parts_of(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
-    """The objects that have the state of this one, with their names."""
+    """Unwraps ``thing``, and yields the named objects that actually hold its state."""
     thing, kind = unprepared(thing), type(thing).__name__
     items = thing.items() if isinstance(thing, dict) else enumerate(thing) if isinstance(thing, list | tuple) else ()
     members = {f"{name}[{key!r}]": member for key, member in items}
@@ -385,7 +391,7 @@ def _settings_of(optimizer: Any) -> Value:
 
 
 def _reshard(objects: Mapping[str, Any]) -> None:
-    """After a forward pass without a backward pass, FSDP2 still has whole parameters in place of the shards."""
+    """Reshards FSDP2 modules, which still hold full parameters after a forward pass without a backward pass."""
     for model in (thing for thing in objects.values() if isinstance(thing, nn.Module)):
         for module in model.modules():
             if any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__):

@@ -13,9 +13,9 @@ Trained = tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]
 
 
 def trained_tensors(state: TrainingState) -> Trained:
-    """By name, this rank's part of the weights that are trained, and of what the optimizers keep for them.
+    """Returns this rank's shards of the trainable weights and of their optimizer state, each keyed by name.
 
-    All else may have NaN or inf for a reason, and may differ by rank: masks, observers, metrics, the best loss.
+    Other tensors may legitimately contain NaN or inf, and may differ by rank: masks, observers, metrics, the best loss.
     """
     parameters = state.named_parameters()
     names = {id(parameter): name for name, parameter in parameters.items()}
@@ -31,7 +31,7 @@ def trained_tensors(state: TrainingState) -> Trained:
 
 
 def stable_entries(state: TrainingState) -> frozenset[str]:
-    """The entries of a packed state that only the step of an optimizer changes, unless the script does."""
+    """Returns the keys of a packed state that normally change only in ``optimizer.step()``."""
     # A model without an optimizer, such as an average of the weights, may change at any time.
     optimized = {id(parameter) for _, optimizer in state.optimizers() for parameter in parameters_of(optimizer)}
     models = (name for name, found in state.parameters.items() if not optimized.isdisjoint(map(id, found.values())))

@@ -1,4 +1,4 @@
-"""The state of a training in this process: models, optimizers, plain values, anything with a ``state_dict``."""
+"""The state of a run in this process: models, optimizers, plain values, anything with a ``state_dict``."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ BUILD = "build() returned"
 
 
 class TrainingState:
-    """The objects of a training, by name.
+    """Packs and loads the named objects of a run.
 
     Args:
-        objects: as the script has handed them over.
+        objects: the script's objects, by name.
         given_by: the words before the name of an object in an error.
-        left_out: the ids of parameters that are no part of the state.
+        left_out: the ids of parameters to exclude from the state.
     """
 
     def __init__(self, objects: Mapping[str, Any], given_by: str = BUILD, left_out: Container[int] = ()) -> None:
@@ -67,7 +67,7 @@ class TrainingState:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}
         gpu.note_model(self.all_parameters())
         self.shard = self._find_shard()
-        """This rank's place among the ranks that share a model; empty if it has the whole one."""
+        """This rank's coordinates in the sharded mesh dimensions; empty if the model is not sharded."""
         self.buffers = Buffers(dict(self.models()), keeps_values=given_by == BUILD)
         modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
         self._in_modules = {
@@ -75,11 +75,11 @@ class TrainingState:
             for path, module in modules
             if type(module).get_extra_state is not nn.Module.get_extra_state
         }
-        """What modules have beside parameters and buffers."""
+        """Module state other than parameters and buffers: extra state and metric accumulators."""
         self._metrics = {f"{path}.metric_state": metric for path, module in modules if (metric := as_metric(module))}
         self._in_modules |= self._metrics
         self.is_sharded = any(is_sharded(weight) for _, _, weight in self._all_parameters())
-        """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
+        """Whether any parameter is sharded. If so, the objects refer to process groups and can't outlive them."""
         self.megatron = MegatronModels()
         self._offsets: dict[str, dict[str, list[int]]] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
@@ -105,7 +105,7 @@ class TrainingState:
         return {name: thing for name, thing in self._stateful.items() if not isinstance(thing, alike)} | self._metrics
 
     def is_tensor_parallel(self) -> bool:
-        """Whether a mesh divides parameters in another way than FSDP2, so that ranks compute on the same batch."""
+        """Whether parameters are sharded by something other than FSDP2, so that ranks compute on the same batch."""
         if not self.is_sharded:
             return False
         from torch.distributed.fsdp import FSDPModule
@@ -151,13 +151,13 @@ class TrainingState:
         self._backup = [(parameter, parameter.detach().to("cpu", copy=True)) for parameter in whole]
 
     def restore_parameters(self) -> None:
-        """Puts the backup back, if there is one, and frees it: an update may follow, which it must not undo."""
+        """Restores the parameters from the backup, if any, and frees it so that it can't undo a later update."""
         for parameter, values in self._backup:
             parameter.data.copy_(values)
         self.drop_backup()
 
     def drop_backup(self) -> None:
-        """Frees the backup."""
+        """Frees the copies made by `back_up_parameters`."""
         self._backup = []
 
     def checksums(self) -> dict[str, int]:
@@ -174,7 +174,7 @@ class TrainingState:
         return self.steps_of_optimizers.total()
 
     def has(self, thing: object) -> bool:
-        """Whether the state of this object is a part of this one. DDP has the model as its module."""
+        """Whether this state covers ``thing``, directly, as a wrapper such as DDP, or through its parameters."""
         if {id(thing), id(getattr(thing, "module", None))} & set(map(id, self.objects.values())):
             return True
         known = set(map(id, self.all_parameters()))
@@ -240,7 +240,7 @@ class TrainingState:
         }
 
     def other_states(self, but: Container[str] = ()) -> dict[str, Any]:
-        """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
+        """Packs the modules' extra state and all objects except models, optimizers and LR schedulers."""
         return {
             name: to_builtin(thing.state_dict())
             for name, thing in (self._stateful | self._in_modules).items()
@@ -252,20 +252,20 @@ class TrainingState:
         return [*self._stateful, *self._in_modules]
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
-        """The memory of the parameters, by their keys in a packed state."""
+        """Returns the parameters' local tensors without copying them, keyed as in a packed state."""
         return {
             name: {key: local(parameter).detach() for key, parameter in parameters.items()}
             for name, parameters in self.parameters.items()
         }
 
     def load(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
-        """Takes over a packed state, into the tensors that exist. Parameters may have arrived in their own `memory`.
+        """Loads a packed state into the existing tensors. Parameters received directly into `memory` are not copied.
 
         An error of an object's ``load_state_dict`` has the object's name as its last note.
 
         Args:
             state: as `packed` returns it.
-            is_borrowed: whether its tensors are views of a slot or a file, which no object may keep.
+            is_borrowed: whether its tensors are views of a staging buffer or a file, which no object may keep.
         """
         if "flags" not in metadata(state):
             # An earlier Seamark has saved neither flags nor the parameters without a model.
@@ -281,7 +281,7 @@ class TrainingState:
         self.settings.first = metadata(state).get("first_settings") or self.settings.described()
 
     def load_models(self, memory: Mapping[str, Any], buffers: Mapping[str, Any]) -> None:
-        """Takes over the parameters and buffers of the models, by their names."""
+        """Loads the parameters and buffers of all models. Both arguments are keyed by model name."""
         with torch.no_grad():
             for name, key, parameter in self._all_parameters():
                 if memory[name][key].data_ptr() != local(parameter).data_ptr():
@@ -290,12 +290,12 @@ class TrainingState:
             self.buffers.load(name, buffers[name])
 
     def follow_models(self) -> None:
-        """Moves the loaded states after their models, if the script has changed their device or layout since."""
+        """Reloads the non-model state if the script changed the models' device or memory layout after `load`."""
         if self._loaded_into not in (None, self._layouts()):
             self._load_others(self.packed())
 
     def _load_others(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
-        """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
+        """Loads everything except parameters and buffers. Tensors that were on a GPU move to the models' GPU."""
         self._loaded_into, paths = self._layouts(), metadata(state).get("on_a_GPU", {})
         gpus = {name: device for name in paths if (device := self._gpu_for(name))}
         self._not_on_gpu_yet = {name: paths[name] for name in paths if name not in gpus}
@@ -328,7 +328,7 @@ class TrainingState:
             self._in_modules[name].load_state_dict(placed(name))
 
     def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
-        """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""
+        """Returns an object's saved state ``value``, with tensors that were on a GPU moved to the models' GPU."""
         device = self._gpu_for(name)
         if device is None:
             return value
@@ -378,7 +378,7 @@ class TrainingState:
 
 
 def _check(objects: object, given_by: str) -> None:
-    """Raises a TypeError if the script has handed over something that can't be continued after a fault."""
+    """Raises a TypeError if the script passed an object that can't be restored after a fault."""
     if not isinstance(objects, Mapping):
         kind = type(objects).__name__
         raise TypeError(f'build() returned a {kind}: return a dict, as {{"model": model, "optimizer": optimizer}}')
@@ -391,7 +391,7 @@ def _check(objects: object, given_by: str) -> None:
         if type(thing).__name__ == "ZeroRedundancyOptimizer":
             raise TypeError(
                 f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
-                "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
+                "committed: use a plain optimizer, and fully_shard() to shard its state across the ranks"
             )
         if given_by == BUILD and holds_optimizers(thing):
             raise TypeError(
@@ -419,7 +419,8 @@ def _check(objects: object, given_by: str) -> None:
 
 
 def _let_signals_in(_: torch.Tensor) -> None:
-    """A fault interrupts the main thread by a signal, which Python handles where Python code runs.
+    """A no-op gradient hook that lets Python handle signals during the backward pass.
 
-    The backward pass has none. With a large model it would go on for seconds, while the other ranks wait.
+    A fault interrupts the main thread with a signal, which is handled only while Python code runs. Without this hook, a
+    large model's backward pass would continue for seconds while the other ranks wait.
     """

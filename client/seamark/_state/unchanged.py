@@ -1,7 +1,7 @@
-"""Leaves the frozen weights of a custom loop out of its snapshots, as long as they have their first values.
+"""Leaves the frozen weights of a custom loop out of its snapshots, as long as they have their initial values.
 
 The script loads them again after a failure. But ``requires_grad=False`` promises nothing: an EMA has it too, and a
-layer may be unfrozen later. So each snapshot compares their checksums, and has those that have changed.
+layer may be unfrozen later. So each snapshot compares their checksums, and includes the tensors that have changed.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import has_memory, is_sharded, local, version_of
 
 LEAST_BYTES = 16 << 20
-"""Fewer frozen bytes are simply copied."""
+"""The minimum total size of frozen tensors, in bytes, for which they are omitted from snapshots."""
 LEAST_BUFFER = 64 << 10
-"""Bytes. Quantized models have their weights in buffers; smaller ones are usually statistics."""
+"""The minimum size in bytes of a buffer that counts as frozen.
+
+Quantized models keep weights in buffers; smaller buffers are usually statistics.
+"""
 
 Samples = Mapping[int, tuple[int, int]]
 
 
 def sample_frozen(models: Iterable[nn.Module]) -> Samples:
-    """By id, a quick sign of each frozen tensor. Any loop that may train calls this at its start."""
+    """Returns a cheap signature of each frozen tensor, keyed by id. Called at the start of any loop that may train."""
     frozen = {id(tensor): tensor for model in models for tensor in _frozen_in(model)}
     is_large = sum(tensor.numel() * tensor.itemsize for tensor in frozen.values()) >= LEAST_BYTES
     is_wanted = is_large and os.environ.get(KEEP_FROZEN, "") in ("", "0")
@@ -60,7 +63,7 @@ class UnchangedTensors:
         }
 
     def left_out_of(self, packed: PackedState) -> PackedState:
-        """Replaces them in a packed state by their checksums. One that has changed stays in all later states."""
+        """Replaces unchanged frozen tensors in ``packed`` with checksums. Once changed, a tensor is always saved."""
         unchanged: dict[str, dict[str, int]] = {}
         for (entry, name), checksum in list(self._checksums.items()):
             if name in packed[entry] and content_of(packed[entry][name]).checksum == checksum:
@@ -71,10 +74,10 @@ class UnchangedTensors:
         return packed | entries(unchanged=unchanged) if unchanged else packed
 
     def put_into(self, saved: PackedState, where: str) -> PackedState:
-        """Completes a saved state with the tensors of this process. All ranks call this together.
+        """Fills in the frozen tensors that a saved state omits, from this process. Must be called on all ranks.
 
         Raises:
-            RestartAbort: they are not those with which the state was saved.
+            RestartAbort: the tensors differ from those with which the state was saved.
         """
         own, problem = metadata(saved), ""
         tensors, whole = self._tensors() if "unchanged" in own else {}, dict[str, Any](saved)
@@ -91,9 +94,9 @@ class UnchangedTensors:
         self._checksums = {at: known for at, known in self._checksums.items() if at[1] in left_out.get(at[0], ())}
         for name in filter(None, gather(problem)):
             raise RestartAbort(
-                f"the training can't resume from {where}: the frozen tensor {name} has other values than at the first "
-                "start, and snapshots leave frozen tensors out. Load the same model, with the same seed. For a script "
-                f"that can't, start again with {KEEP_FROZEN}=1"
+                f"the run can't resume from {where}: the frozen tensor {name} has other values than at the first "
+                "start, and snapshots leave frozen tensors out. Load the same model, with the same seed. For a "
+                f"script that can't, start again with {KEEP_FROZEN}=1"
             )
         return whole
 

@@ -66,12 +66,12 @@ class ProcessGroups:
         return bool(self._under_way)
 
     def install(self) -> None:
-        """Notice every group that is created from now on; older ones are never cut. Raises RuntimeError if active."""
+        """Track every group created from now on; older groups are never cut. Raises RuntimeError if installed."""
         self._watch.install()
         self._hooks.enter_context(communicators.interruptible(lambda: self._aborted))
 
     def uninstall(self) -> None:
-        """Stop noticing groups, and wait a moment for those that are being destroyed.
+        """Stop tracking new groups, and wait briefly for the groups that are being destroyed.
 
         If the interpreter ends while a thread is in Gloo's destructor, the process aborts.
         """
@@ -103,7 +103,7 @@ class ProcessGroups:
         self._drop(given_up)
 
     def cut(self, patience: float = 0.5) -> int:
-        """Free every thread that is blocked in the groups or the store, and allow nothing new before ``release()``.
+        """Unblock all threads waiting on the groups or the store, and refuse new groups until ``release()``.
 
         A thread that creates a group keeps opening connections. So if a creation is running, this looks again until it
         has returned, for ``patience`` seconds at most; you can call it again. Returns the number of connections cut.

@@ -34,8 +34,8 @@ def wait() -> None:
 def end() -> None:
     """End the helper process and the saves. Their process groups must be cut, but not destroyed yet.
 
-    A thread that went on could write into a checkpoint of the next iteration, or use its process group. Without any
-    group, it would save the part of its rank as a whole checkpoint.
+    A thread that kept running could write into a checkpoint of the next iteration, or use its process group. Without
+    any group, it would save the part of its rank as a whole checkpoint.
     """
     for thread in _threads(_BY_PROCESS, "_ProcessBasedAsyncCheckpointExecutor"):
         while thread.is_alive():

@@ -17,13 +17,19 @@ from seamark._torch.torch_threads import wait_for_torch_threads
 T = TypeVar("T")
 
 EXIT_PATIENCE = 5.0
-"""Seconds that the end of the process waits. If Python ends while a thread returns from torch, the process aborts."""
+"""Seconds to wait for background threads at exit.
+
+If Python exits while a thread returns from torch, the process aborts.
+"""
 
 LOW_PRIORITY = 7
-"""An increment of nice(2), which leaves a sixth of a busy core. With less, a thread would hold the GIL for too long."""
+"""The nice(2) increment for low-priority threads, which leaves them a sixth of a busy core.
+
+With a smaller share, a thread would hold the GIL for too long.
+"""
 
 _Task = tuple[list[Callable[[], Any]], list[Any], Any]
-"""A function, a list for its result, and the lock that is released then."""
+"""A function, a list for its result, and a lock that is released when the function finishes."""
 
 _running: set[threading.Lock] = set()
 
@@ -31,11 +37,11 @@ _running: set[threading.Lock] = set()
 class Background(Generic[T]):
     """A thread that runs one function at a time.
 
-    It is no executor of ``concurrent.futures``, because Python would wait without end for one that waits for a dead
+    This is not a ``concurrent.futures`` executor, because Python would never exit while an executor waits for a dead
     rank or a hanging disk, and because the interrupt of a restart could leave its locks locked.
 
     Args:
-        name: of the thread.
+        name: the thread's name.
         can_wait: whether it gets a low priority, because no step waits for its work.
     """
 
@@ -47,7 +53,7 @@ class Background(Generic[T]):
         weakref.finalize(self, self._tasks.put, None)
 
     def start(self, function: Callable[[], T]) -> None:
-        """Calls the function in the thread. The one before must have returned."""
+        """Runs ``function`` in the thread. The previous function must have returned."""
         self._done, self._outcome = threading.Lock(), []
         self._done.acquire()
         _running.add(self._done)
@@ -64,13 +70,13 @@ class Background(Generic[T]):
         return self._done.locked() and not self._outcome
 
     def ends_within(self, seconds: float) -> bool:
-        """Waits at most so many seconds for the function, and returns whether it has ended."""
+        """Waits up to ``seconds`` for the function, and returns whether it has finished."""
         if self.is_busy and self._done.acquire(timeout=seconds):
             self._done.release()
         return not self.is_busy
 
     def result(self) -> T | None:
-        """Waits for the function, and returns or raises what it has; None if none was started."""
+        """Waits for the function, and returns its result or raises its exception. Returns None if none was started."""
         if self.is_busy:
             with self._done:
                 pass

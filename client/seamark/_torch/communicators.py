@@ -24,7 +24,7 @@ CONNECTING = (
     ("ProcessGroupNCCL2", "__init__"),
     ("ProcessGroupNCCLLazy", "__init__"),
 )
-"""The methods of torch that make a communicator if they get a GPU. Only newer constructors take one."""
+"""The torch methods that create an NCCL communicator when passed a GPU. Only newer constructors accept a device."""
 
 _aborts: dict[Any, threading.Thread] = {}
 """By backend: the thread that aborts it now."""
@@ -32,10 +32,10 @@ _aborts_lock = threading.Lock()
 
 
 def abort(doomed: Iterable[Any], patience: float = 0.0) -> None:
-    """Abort these backends, and wait so many seconds for it. A second call reaches communicators made in between.
+    """Abort the backends, and wait up to ``patience`` seconds. Call it again for communicators created since.
 
-    Each gets a thread of its own, because one abort may wait for another (pytorch#119797). It never gets two at a time:
-    ProcessGroupNCCL2 would free its communicator twice.
+    Each backend gets a thread of its own, because one abort may wait for another (pytorch#119797). A backend is never
+    aborted twice concurrently: ProcessGroupNCCL2 would free its communicator twice.
     """
 
     def run(backend: Any) -> None:
@@ -98,7 +98,7 @@ def connect(backend: Any, device: Any, make: Callable[[], object], given_up: Cal
                 results.append(errors.get(timeout=POLL_INTERVAL))
             # Also after a success, because an abort just before it has found no communicator.
             if given_up():
-                raise RuntimeError("NCCL communicator was aborted while it was made")
+                raise RuntimeError("NCCL communicator was aborted while it was being created")
         if results[0] is not None:
             raise results[0]
         is_made = True

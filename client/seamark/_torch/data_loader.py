@@ -29,7 +29,7 @@ _beginning = threading.local()
 
 
 class Watcher(Protocol):
-    """Is called in place of three methods of an iterator, which it gets as its last argument."""
+    """Intercepts three methods of a DataLoader iterator. Each hook gets the original method as its last argument."""
 
     def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """Returns the next batch."""
@@ -38,14 +38,14 @@ class Watcher(Protocol):
         """Returns the sampler's next indices, which go to a worker if there are any."""
 
     def receive(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
-        """Returns the number of an order, and a worker's answer to it."""
+        """Returns the index of a task and the worker's result for it."""
 
 
 def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_kind: Callable[[Any], None]) -> None:
-    """Call it once.
+    """Patches DataLoader and its iterators so that a `Watcher` can intercept them. Call it only once.
 
     Args:
-        begin: takes the place of ``DataLoader.__iter__``, which it gets with the loader.
+        begin: replaces ``DataLoader.__iter__``. It is called with the loader and the original method.
         of_other_kind: gets the data set of each loader that starts persistent workers in a way of its own.
     """
     iterate, make_iterator = DataLoader.__iter__, DataLoader._get_iterator
@@ -55,7 +55,11 @@ def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_ki
         return begin(loader, make_iterator) if is_direct else make_iterator(loader)
 
     class AfterSeed:
-        """The constructor sets this attribute right after the seed. A wrapper around it would get torch's warnings."""
+        """A descriptor that attaches the watcher and overrides the seed while an iterator is constructed.
+
+        The constructor sets this attribute right after the seed. If the constructor were wrapped instead, torch's
+        warnings would point at the wrapper.
+        """
 
         def __set__(self, iterator: Any, is_persistent: bool) -> None:
             vars(iterator)["_persistent_workers"] = is_persistent
@@ -103,7 +107,7 @@ def begin_pass(loader: Any, iterate: Callable[[Any], Any], watcher: Watcher, see
 
 
 def is_endless(loader: Any) -> bool:
-    """Whether a loader says itself how long an epoch is, while its sampler goes on without an end."""
+    """Whether ``loader`` defines its own epoch length over an infinite sampler."""
     has_own = type(loader).__len__ is not DataLoader.__len__ and type(loader).__iter__ is not DataLoader.__iter__
     is_indexed = has_own and not isinstance(loader.dataset, torch.utils.data.IterableDataset)
     is_own_kind = type(loader).__module__.startswith("accelerate.")
@@ -150,12 +154,12 @@ def stop_workers(loader: Any) -> None:
 
 
 def seed_of(iterator: Any) -> int:
-    """The number from which its workers have their seeds."""
+    """Returns the base seed from which the iterator's workers derive their seeds."""
     return int(iterator._base_seed)
 
 
 def pass_over_indices(iterator: Any, count: int, following: int) -> None:
-    """Drops the sampler's next indices. Workers get orders in turn, and the next one has the number ``following``."""
+    """Skips ``count`` batches of indices, and realigns the round-robin worker assignment to batch ``following``."""
     for _ in itertools.islice(iterator._sampler_iter, count):
         pass
     if workers := iterator._num_workers:
@@ -163,32 +167,35 @@ def pass_over_indices(iterator: Any, count: int, following: int) -> None:
 
 
 def send(iterator: Any, number: int, message: object) -> None:
-    """Puts a message behind the orders of a worker."""
+    """Appends ``message`` to the index queue of worker ``number``."""
     iterator._index_queues[number].put(message)
 
 
 def end_promptly(iterator: Any) -> None:
-    """If Python's collector frees an iterator, it closes the queues first, and torch then waits 5 s for each worker."""
+    """Keeps the index queues alive until ``iterator`` is finalized, so that its workers exit promptly.
+
+    Otherwise the garbage collector closes the queues first, and torch waits 5 s for each worker.
+    """
     weakref.finalize(iterator, list.clear, list(iterator._index_queues)).atexit = False
 
 
 def unanswered(iterator: Any) -> dict[int, int]:
-    """By the number of an order that the iterator has got no answer to, its worker."""
+    """Maps the index of each outstanding task to the id of its worker."""
     return {order: task[0] for order, task in iterator._task_info.items() if len(task) == 1}
 
 
 def receive(iterator: Any) -> Any:
-    """Waits for the next answer of any worker, and does not tell the iterator."""
+    """Waits for the next result from any worker, bypassing the iterator's bookkeeping."""
     return _MultiProcessingDataLoaderIter._get_data.__wrapped__(iterator)
 
 
 def end_of_stream(number: int) -> Any:
-    """The answer with which a worker says that its stream has ended."""
+    """Returns the sentinel with which worker ``number`` signals the end of its IterableDataset."""
     return worker._IterableDatasetStopIteration(number)
 
 
 def wrap_answers(wrap: Callable[[Callable[[], Any]], Any], at_end: Callable[[int], Any]) -> None:
-    """In a worker: ``wrap`` is called with what loads a batch, and ``at_end`` in place of `end_of_stream`."""
+    """Patches this worker so that ``wrap`` runs around each fetch and ``at_end`` replaces `end_of_stream`."""
 
     def wrap_fetch(kind: Any) -> None:
         original = kind.fetch

@@ -1,4 +1,4 @@
-"""Finds the objects of DistributedDataParallel around the models of a training, and reaches their buckets."""
+"""Finds the DistributedDataParallel wrappers around a run's models, and accesses their gradient buckets."""
 
 from __future__ import annotations
 
@@ -31,25 +31,28 @@ nn.modules.module.register_module_module_registration_hook(_on_new_submodule)
 
 
 def find_earlier_wrappers() -> None:
-    """Finds those that were made before this module was imported."""
+    """Registers the DDP wrappers that were created before this module was imported."""
     # Not isinstance, which would run the code of lazy proxies.
     _wrappers.update(found for found in gc.get_objects() if issubclass(type(found), DistributedDataParallel))
 
 
 def before_each_new_ddp(method: Callable[[], None]) -> None:
-    """Calls a method, in place of the one that was given before, as long as its object lives."""
+    """Registers ``method`` to run before each new DDP wrapper broadcasts its parameters.
+
+    The method is held weakly, and replaces the previous callback.
+    """
     _watchers[:] = [weakref.WeakMethod(method)]
 
 
 def wrappers_of(parameters: Iterable[nn.Parameter]) -> list[Any]:
-    """The living objects of DistributedDataParallel that have one of these parameters."""
+    """Returns the existing DDP wrappers that contain any of ``parameters``."""
     known = set(map(id, parameters))
     made = filter(has_reducer, _wrappers)
     return [ddp for ddp in made if not known.isdisjoint(map(id, ddp.module.parameters()))]
 
 
 def hook_states(ddp: Any) -> list[Any]:
-    """The state of each of its communication hooks."""
+    """Returns the state of each communication hook of ``ddp``."""
     return [state for _, state in getattr(ddp, "_comm_hooks", ())]
 
 
@@ -63,7 +66,7 @@ class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc] # torch has no typ
 
 
 def gradient_buckets(ddp: Any) -> list[list[torch.Tensor]]:
-    """The parameters in each of its buckets."""
+    """Returns the parameters in each gradient bucket of ``ddp``."""
     # torch shows the buckets only together with zeros of the size of all gradients, for which a full GPU has no room.
     with _WithoutZeros():
         buckets = ddp.reducer._get_zeros_like_grad_buckets()
@@ -71,7 +74,10 @@ def gradient_buckets(ddp: Any) -> list[list[torch.Tensor]]:
 
 
 def rebuild_buckets(ddp: Any) -> bool:
-    """Has it make its final buckets if it can, and returns whether it has them. All ranks call this together."""
+    """Makes ``ddp`` build its final buckets if possible, and returns whether it has them.
+
+    Must be called on all ranks.
+    """
     if ddp._has_rebuilt_buckets or ddp.reducer._rebuild_buckets():
         ddp._has_rebuilt_buckets = True
         return True
@@ -79,7 +85,7 @@ def rebuild_buckets(ddp: Any) -> bool:
 
 
 def reduce_zeros(ddp: Any, order: Iterable[torch.Tensor]) -> None:
-    """Shows it a backward pass in which the gradients of the parameters become ready in this order."""
+    """Runs a dummy backward pass through ``ddp`` in which zero gradients become ready in the given order."""
     ddp.reducer.prepare_for_forward()
     ddp.reducer.prepare_for_backward([])
     for parameter in order:

@@ -1,4 +1,4 @@
-"""What ``torch.distributed`` keeps under private names. Nothing here imports torch."""
+"""Accessors for private parts of ``torch.distributed``. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -60,7 +60,10 @@ def nccl_options(timeout: timedelta) -> Any:
 
 
 def forget_save_plans() -> None:
-    """With ``enable_plan_caching``, a rank of torch's distributed checkpoint sends no plan that it has sent before."""
+    """Clears the distributed checkpoint's plan caches.
+
+    With ``enable_plan_caching``, a rank would otherwise not resend a plan that it has sent before.
+    """
     planner = getattr(sys.modules.get("torch.distributed.checkpoint.planner"), "SavePlanner", object)
     for name, cache in vars(planner).items():
         if name.startswith("_cached_") and isinstance(cache, dict):

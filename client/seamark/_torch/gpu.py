@@ -34,7 +34,7 @@ def is_starting(frame: FrameType | None) -> bool:
 
 
 def devices() -> list[int]:
-    """The GPUs on which this process works.
+    """Returns the indices of the GPUs on which this process has a CUDA context.
 
     The current device would not do: it is 0 in each new thread, and in a script that never calls ``set_device``.
     """
@@ -45,7 +45,7 @@ def devices() -> list[int]:
 
 
 def own() -> int | None:
-    """The GPU that has this process's tensors, if it works on any. Of several it is that of the model."""
+    """Returns the index of this process's GPU, or None. If it uses several, the model's GPU is preferred."""
     found = devices()
     if _of_model in found:
         return _of_model
@@ -57,13 +57,13 @@ def own() -> int | None:
 
 
 def note_model(parameters: Iterable[Any]) -> None:
-    """From now on, `own` is the GPU of the first of these parameters that is on one."""
+    """Records the GPU of the first CUDA parameter as the model's GPU, which `own` prefers."""
     global _of_model
     _of_model = next((parameter.device.index for parameter in parameters if parameter.is_cuda), None)
 
 
 def place_of(device: Any) -> int:
-    """A device as states store it: False for the CPU, True for `own`, and 2, 3 and so on for the GPUs after that.
+    """Encodes a device for a saved state: False for the CPU, True for `own`, and 2, 3, ... for the next GPUs.
 
     After a failure, a rank may have GPUs with other numbers.
     """
@@ -107,7 +107,7 @@ def finishes_within(seconds: float) -> bool:
 
 
 def empty_cache() -> None:
-    """Give unused memory back. torch reuses it only in the same stream, and new process groups have other streams."""
+    """Releases cached GPU memory. torch reuses it only on the same stream, and new process groups use new streams."""
     if is_used():
         sys.modules["torch"].cuda.empty_cache()
 
@@ -121,7 +121,10 @@ def is_capturing() -> bool:
 
 
 def allow_calls_during_capture() -> None:
-    """For a thread in the background. By default, its calls of CUDA would fail the script's capture of a graph."""
+    """Relaxes the calling background thread's stream capture mode.
+
+    By default, its CUDA calls would make the script's CUDA graph capture fail.
+    """
     if is_used():
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))

@@ -27,12 +27,15 @@ from seamark._torch.membership import check_members, job_secret
 DESCRIPTION = "seamark"
 BACKGROUND = "seamark snapshots"
 TIMEOUT = timedelta(days=1)
-"""A rank may evaluate for hours while the others wait for its vote. Hangs are found in another way."""
+"""The timeout of Seamark's process groups.
+
+It is long because a rank may evaluate for hours while the others wait for its vote. Hangs are detected separately.
+"""
 
 _owners: dict[str, weakref.ref[object]] = {}
-"""By the name of a group."""
+"""A weak reference to the owner of each background group, keyed by group name."""
 _usable: weakref.WeakSet[Any] = weakref.WeakSet()
-"""Seamark's groups, but not one whose check has failed, which torch still lists."""
+"""Seamark's usable process groups. Excludes groups that failed the membership check, which torch still lists."""
 
 # A keeper does this for its own workers, but not for the ranks of another launcher.
 destroy_without_deadlock(dist.distributed_c10d)
@@ -42,26 +45,31 @@ _threads: dict[str, set[str]] = {}
 
 
 def own_rank() -> int:
-    """0 in a script without a process group."""
+    """Returns this process's rank, or 0 without a process group."""
     return int(dist.get_rank()) if dist.is_initialized() else 0
 
 
 def world_size() -> int:
-    """1 in a script without a process group."""
+    """Returns the number of ranks, or 1 without a process group."""
     return int(dist.get_world_size()) if dist.is_initialized() else 1
 
 
 def host_group() -> Any:
-    """One of Seamark's own, which all ranks make together. Without a secret to check, the default group may do."""
+    """Returns Seamark's process group for CPU tensors.
+
+    The first call creates it and must be made on all ranks. If there is no job secret to check, the default group is
+    used where suitable.
+    """
     if not job_secret() and "cpu:" in dist.get_backend_config() and dist.get_debug_level() != dist.DebugLevel.DETAIL:
         return dist.group.WORLD
     return next(iter(_own_groups(DESCRIPTION)), None) or _new_group(DESCRIPTION)
 
 
 def group_for(owner: object, interface: str = "") -> Any:
-    """A new group for a thread in the background; None for a single rank. All ranks make it together.
+    """Creates a process group for a background thread, or returns None for a single rank.
 
-    Once its owner is freed, the next call destroys it. ``interface`` names another network than the usual one.
+    Must be called on all ranks. Once ``owner`` is freed, the next call destroys the group. ``interface`` selects a
+    network interface other than the default.
     """
     for group in _own_groups(BACKGROUND):
         if _owners[group.group_name]() is None:
@@ -89,7 +97,7 @@ def _own_groups(description: str) -> list[Any]:
 
 @contextlib.contextmanager
 def _gloo_on(interface: str) -> Iterator[None]:
-    """``new_group`` ignores options for Gloo, which reads this variable for each new group."""
+    """Sets ``GLOO_SOCKET_IFNAME`` within the block, because ``new_group`` ignores Gloo options."""
     variable = "GLOO_SOCKET_IFNAME"
     before = os.environ.get(variable)
     try:
@@ -103,7 +111,7 @@ def _gloo_on(interface: str) -> Iterator[None]:
 
 
 def seconds_of_own_groups() -> float:
-    """The processor time that the threads of Seamark's groups have used. Gloo wakes one of each every 10 ms."""
+    """Returns the CPU seconds used by the threads of Seamark's groups. Gloo wakes one per group every 10 ms."""
     nanoseconds = 0
     for thread in set[str]().union(*_threads.values()):
         with contextlib.suppress(OSError), io.FileIO(f"/proc/self/task/{thread}/schedstat") as file:
@@ -130,7 +138,7 @@ def _new_group(description: str) -> Any:
 
 
 def gather(value: Any, group: Any = None) -> list[Any]:
-    """The value of each rank, by rank."""
+    """All-gathers one picklable object per rank, and returns the objects in rank order."""
     found: list[Any] = [value] * world_size()
     if len(found) > 1:
         dist.all_gather_object(found, value, group=group or host_group())
@@ -151,7 +159,7 @@ def total(number: int) -> int:
 
 
 def on_all_ranks(holds: bool) -> bool:
-    """Whether it is true on all ranks."""
+    """Whether ``holds`` is true on every rank. Must be called on all ranks."""
     return not total(int(not holds))
 
 
@@ -178,7 +186,7 @@ def default_store() -> Any:
 
 
 def after_each_default_group(then: Callable[[Any, int], None]) -> None:
-    """From now on, ``init_process_group`` calls a function with the store and the number of ranks."""
+    """Makes every later ``init_process_group`` call ``then`` with the default store and the world size."""
     c10d = dist.distributed_c10d
     original = c10d._update_default_pg
 

@@ -1,4 +1,4 @@
-"""What hooks in a training step need of ``torch.compile`` and of autograd's engine."""
+"""Access to the ``torch.compile`` and autograd engine internals that Seamark's training hooks need."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # These are torch's own functions, because the compiler would trace a function around them.
 never_compiled: Callable[[F], F] = torch._disable_dynamo
-"""A decorator. Unlike ``torch.compiler.disable``, it does not import the compiler before the first call."""
+"""A decorator like ``torch.compiler.disable`` that does not import the compiler before the first call."""
 after_backward = torch.autograd.Variable._execution_engine.queue_callback
-"""Has a function called at the end of the running backward pass."""
+"""Queues a callback to run at the end of the current backward pass."""
 backward_pass_id = torch._C._current_graph_task_id
 """Returns the number of the backward pass that this thread runs, or -1."""
 autograd_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
 """Returns how many nodes of autograd this thread has made. Each forward pass with gradients adds some."""
 compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: None)
-"""Returns something true inside of a function of ``torch.compile``, also in the parts that are not traced."""
+"""Returns a truthy value inside a ``torch.compile`` function, including the parts that are not traced."""
 
 
 def before_each_backward(function: Callable[[Any], object]) -> None:
-    """Has a function called with the outputs at which ``backward`` or ``autograd.grad`` begins.
+    """Calls ``function`` with the root tensors before each ``backward`` or ``autograd.grad``.
 
     The public functions stay as they are, because the compiler and tensor subclasses recognize them by their identity.
     """
@@ -47,7 +47,7 @@ def enable_step_hooks(optimizer: Any) -> None:
 
 
 def mark_as_scheduled(optimizer: Any) -> None:
-    """Gives such an optimizer the ``step`` that an LR scheduler had wrapped, without which the scheduler warns."""
+    """Recreates an LR scheduler's ``step`` wrapper on a restored optimizer. Without it, the scheduler warns."""
     own = weakref.ref(optimizer)
 
     def step(*arguments: Any, **named: Any) -> Any:
@@ -60,7 +60,7 @@ def mark_as_scheduled(optimizer: Any) -> None:
 
 
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:
-    """Has a function called with the optimizer when its gradients are complete. Returns the handle of the hook."""
+    """Registers a hook that calls ``function(optimizer)`` once the gradients are complete. Returns its handle."""
     function = never_compiled(function)
 
     def hook(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any] | None:
@@ -86,9 +86,9 @@ def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any
 
 @contextlib.contextmanager
 def replayed_update(optimizers: Sequence[Any]) -> Iterator[None]:
-    """Around a CUDA graph that has the step of these optimizers: calls Seamark's hooks of theirs, as a replay does not.
+    """Runs Seamark's optimizer step hooks around a CUDA graph that contains the step, since a replay skips hooks.
 
-    What the other hooks do is a part of the graph. While it is captured, Seamark's run twice, which does no harm.
+    The work of other hooks is part of the graph. During capture, Seamark's hooks run twice, which is harmless.
     """
 
     def call_own(table: str) -> None:

@@ -1,8 +1,8 @@
 """Lets a script call ``init_process_group`` again after ``destroy_process_group``.
 
 torch gives the new group the store and the keys of the old one. So a rank that comes early reads the old addresses of
-the others, and fails or hangs. This module also shortens the wait for rank 0's store. Keepers use it, so it needs only
-the standard library.
+the others, and fails or hangs. This module also shortens the wait for rank 0's store. Fork servers use it, so it needs
+only the standard library.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SHORTEST_PAUSE = 0.004
 
 
 def give_each_group_new_keys() -> None:
-    """Change ``init_process_group`` in this process, if torch is loaded. Later calls do nothing."""
+    """Patch ``init_process_group`` to use fresh store keys for each group, if torch is loaded. Idempotent."""
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     rendezvous: Any = getattr(c10d, "rendezvous", None)
     if rendezvous is None or hasattr(rendezvous, "master_store"):
@@ -48,9 +48,10 @@ def give_each_group_new_keys() -> None:
 
 
 def destroy_without_deadlock(c10d: Any) -> None:
-    """In torch 2.6, a group's destructor holds the interpreter's lock while it waits for threads that may need it.
+    """Patches process group shutdown to wait for torch's threads first. Idempotent.
 
-    They need it right after a collective, and each tracked loop ends with one. Later calls do nothing.
+    In torch 2.6, a group's destructor holds the GIL while it waits for threads that may need the GIL. They need it
+    right after a collective, and every tracked loop ends with a collective.
     """
     shut_down = getattr(c10d, "_shutdown_backend", None)
     if shut_down and not hasattr(shut_down, "__wrapped__"):
@@ -64,7 +65,10 @@ def destroy_without_deadlock(c10d: Any) -> None:
 
 
 def _connect_without_pause(master_port: str | None) -> None:
-    """A rank that comes before rank 0 would sleep for half a second in torch, which is most of a restart."""
+    """Makes ranks poll for rank 0's store before connecting.
+
+    Otherwise an early rank sleeps for half a second in torch, which is most of the restart time.
+    """
     module: Any = sys.modules.get("torch.distributed.rendezvous")
     create: Any = getattr(module, "_create_c10d_store", None)
     if create is None:

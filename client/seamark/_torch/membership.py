@@ -32,7 +32,7 @@ from seamark._torch.gloo_sockets import GlooLoop
 RELAYED = "a connection of a rank does not end at another rank"
 DIGEST_BYTES = 32
 UNSEEN = b"\xff" * DIGEST_BYTES
-"""In place of a digest if the kernel or Gloo's transport does not show the connections, as in some sandboxes."""
+"""Sent instead of a digest if the kernel or Gloo's transport hides the connections, as in some sandboxes."""
 _SEGMENTS_SENT = struct.Struct("=156xI")
 """``tcpi_data_segs_out`` of ``struct tcp_info`` (linux/tcp.h)."""
 
@@ -45,12 +45,12 @@ class StrangerError(RuntimeError):
 
 
 class Proofs:
-    """What one rank says and expects in one check.
+    """Creates and verifies one rank's proofs of the job secret for a single membership check.
 
     Args:
-        secret: that of the job.
-        challenges: the random bytes of each rank, by rank. They make the proofs of any other check worthless.
-        rank: this one.
+        secret: the job's secret.
+        challenges: each rank's random bytes, which prevent the replay of proofs from another check.
+        rank: this process's rank.
     """
 
     def __init__(self, secret: bytes, challenges: Sequence[bytes], rank: int) -> None:
@@ -58,7 +58,10 @@ class Proofs:
         self._rank, self._size = rank, len(challenges)
 
     def to_send(self, connections: Iterable[Ends] | None) -> list[bytes]:
-        """For each rank: one digest of all connections of this rank, and a signature. None: it can't see them."""
+        """Returns a proof for each rank: a signed digest of this rank's connections.
+
+        ``connections`` is None if this rank can't inspect them.
+        """
         signed = (self._sign("connection", sorted(ends)) for ends in connections or ())
         digest = UNSEEN if connections is None else _xor(signed).to_bytes(DIGEST_BYTES)
         return [digest + self._sign("proof", self._rank, to, digest) for to in range(self._size)]
@@ -69,8 +72,9 @@ class Proofs:
         for rank, (digest, proof) in enumerate(zip(digests, received, strict=True)):
             if not hmac.compare_digest(proof[DIGEST_BYTES:], self._sign("proof", rank, self._rank, digest)):
                 return (
-                    f"the process in the place of rank {rank} does not have this job's secret. If you set {JOB_SECRET} "
-                    "yourself, give all ranks the same. Otherwise close the job's ports to strangers"
+                    f"the process in the place of rank {rank} does not have this job's secret. If you set "
+                    f"{JOB_SECRET} yourself, give all ranks the same value. Otherwise close the job's ports to "
+                    "strangers"
                 )
         if is_relayed(received) and os.environ.get(REFUSE_RELAYS, "") not in ("", "0"):
             return f"{RELAYED}, and {REFUSE_RELAYS} is set. Close the job's ports to strangers, or unset it behind NAT"
@@ -88,12 +92,14 @@ def is_relayed(received: Sequence[bytes]) -> bool:
 
 
 def job_secret() -> bytes:
-    """Empty if the job has none."""
+    """Returns the job's secret, or empty bytes if it has none."""
     return os.fsencode(os.environ.get(JOB_SECRET, ""))
 
 
 def check_members(group: Any, loops: Sequence[GlooLoop]) -> None:
-    """All ranks of a new group call this together. ``loops`` are those of the group.
+    """Verifies that all members of a new group know the job's secret.
+
+    Must be called on all ranks. ``loops`` are the group's Gloo event loops.
 
     Raises:
         StrangerError: it is not sure that the group has only ranks of the job.
@@ -129,12 +135,12 @@ def _warn_of_relay() -> None:
 def _warn_of_unseen_connections() -> None:
     logging.getLogger("seamark").warning(
         "this kernel or Gloo's transport does not show a rank's connections. The ranks have proved the job's secret, "
-        "but a process that passes their traffic on would not be noticed (docs/operate/security.md)"
+        "but a process that relays their traffic would not be noticed (docs/operate/security.md)"
     )
 
 
 def _swap(messages: list[bytes], group: Any) -> list[bytes]:
-    """Sends each rank its message over the connection to it. All have one size, so nothing has to be parsed."""
+    """Exchanges one message with each rank by all-to-all. Messages have equal sizes, so they need no parsing."""
     sent = torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8)
     received = torch.empty_like(sent)
     dist.all_to_all_single(received, sent, group=group)

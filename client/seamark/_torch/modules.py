@@ -1,4 +1,4 @@
-"""What modules, their ``state_dict`` and gradient scalers keep under private names."""
+"""Accessors for private attributes of modules, their ``state_dict`` and gradient scalers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module", "_
 """The attributes in which wrappers of torch and Lightning keep a module."""
 
 own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
-"""The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
+"""Returns a module's own buffer dict. Unlike ``named_buffers``, it is mutable and includes None entries."""
 non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
 all_buffers: Callable[[Any], Iterable[Any]] = nn.Module.buffers
 """Returns the buffers of a module and its submodules.
@@ -30,7 +30,7 @@ Megatron's DistributedDataParallel shadows the ``buffers`` method with a list.
 
 
 def registered_names(thing: object) -> set[str]:
-    """The names of its own parameters, buffers and children, if it is a module."""
+    """Returns the names of a module's direct parameters, buffers and children; empty for other objects."""
     return {name for kind in STRUCTURE for name in getattr(thing, kind, ())}
 
 
@@ -40,7 +40,7 @@ def name_of_wrapped(thing: object) -> str:
 
 
 def has_reducer(thing: object) -> bool:
-    """Whether it is a wrapper of DDP that is ready to reduce gradients."""
+    """Whether ``thing`` is a DDP wrapper that is ready to reduce gradients."""
     return hasattr(thing, "reducer")
 
 

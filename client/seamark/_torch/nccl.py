@@ -32,7 +32,7 @@ from seamark._base.nccl_files import configured
 from seamark._torch import gpu
 
 OLDEST = (2, 26, 2)
-"""In older versions an abort can hang."""
+"""The minimum NCCL version for in-process restarts. In older versions, an abort can hang."""
 DUMP_KEY = "exception_dump"
 """A key that NCCL's watchdog sets in the job's store after an error. A later process that finds it ends itself."""
 
@@ -44,7 +44,7 @@ SETTINGS = {
     "NCCL_NVLS_ENABLE": "0",
     "NCCL_SET_THREAD_NAME": "1",
 }
-"""Environment variables, read when the first group is created, or each one."""
+"""Environment variables for in-process restarts. Some are read for the first group only, others for each group."""
 _ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 _OLD_NAMES = {_ERROR_HANDLING: "NCCL_ASYNC_ERROR_HANDLING"}
 _DUMPS = "TORCH_NCCL_DUMP_ON_TIMEOUT"
@@ -91,7 +91,7 @@ def groups() -> list[Any]:
 
 
 def backends() -> list[Any]:
-    """The NCCL backends of these groups."""
+    """Returns the NCCL backends of this process's process groups."""
     return [backend_of(group) for group in groups()]
 
 
@@ -111,7 +111,7 @@ def has_failed() -> bool:
 
 
 def collectives_begun(groups_or_backends: Iterable[Any]) -> int:
-    """How many collectives this process has begun in them."""
+    """Returns the number of collectives that this process has launched in the given groups or backends."""
     count = 0
     for owner in groups_or_backends:
         with contextlib.suppress(RuntimeError):  # some backends don't count, such as "nccl-lazy"

@@ -40,7 +40,7 @@ class _ResolverState(ctypes.Structure):
 
 @contextmanager
 def no_name_server() -> Iterator[None]:
-    """Look no names up on name servers within this block; ``/etc/hosts`` still works. Only for the calling thread.
+    """Disable DNS lookups for the calling thread within this block. ``/etc/hosts`` still works.
 
     Without glibc it does nothing.
     """

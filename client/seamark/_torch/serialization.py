@@ -12,7 +12,10 @@ ALIGNMENT = 64
 
 
 def save_without_crc(payload: object, file: Any) -> None:
-    """As ``torch.save``, with a third of its work. ``set_crc32_options`` would change the script's saves too."""
+    """Like ``torch.save``, but skips the CRCs, which cuts the work to a third.
+
+    ``set_crc32_options`` is avoided because it would also affect the script's saves.
+    """
     alignment = [ALIGNMENT] if hasattr(serialization, "_get_storage_alignment") else []  # from torch 2.7 on
     archive = torch._C.PyTorchFileWriter(file, False, *alignment)
     try:

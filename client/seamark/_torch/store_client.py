@@ -1,4 +1,4 @@
-"""Connects a client of a TCPStore in a way that can be given up.
+"""Connects a TCPStore client with support for cancellation.
 
 torch limits the time to connect, but then waits without a limit for the store's first answer (c10d/TCPStore.cpp,
 ``ping``). If the store's host disappears in between, the caller would wait forever. So a thread connects the client,
@@ -28,7 +28,7 @@ ANSWER_PATIENCE = 0.5
 again."""
 
 TORCH_SPEAKS = 30.0
-"""Seconds that torch may take beyond its timeout. Its first backtrace takes some."""
+"""Seconds that torch may exceed its own timeout, since producing its first backtrace is slow."""
 
 _telling_apart = threading.Lock()
 _connecting: set[StoreConnection] = set()
@@ -36,9 +36,10 @@ _connecting: set[StoreConnection] = set()
 
 
 class StoreConnection:
-    """A client that begins to connect at once. ``first`` may use it on the connecting thread, before anything else.
+    """Connects a TCPStore client on a background thread, starting immediately.
 
-    ``timeout``: seconds to connect and to be answered.
+    ``first`` is called with the client on that thread, before any other use. ``timeout`` is the number of seconds
+    allowed for connecting and receiving an answer.
     """
 
     def __init__(self, host: str, port: int, timeout: float, first: Callable[[Any], None] = lambda _: None) -> None:
@@ -80,7 +81,7 @@ class StoreConnection:
                 self._cutting.start()
 
     def join(self) -> None:
-        """Wait until its threads have ended.
+        """Wait until the threads of this connection attempt have exited.
 
         torch retries until its timeout, however often it is cut, and sleeps in between. So this can take until some
         seconds after the timeout, and until another client of the same port is connected or given up.
@@ -91,7 +92,7 @@ class StoreConnection:
 
     @property
     def over(self) -> bool:
-        """Whether all its threads have ended."""
+        """Whether all threads of this connection attempt have exited."""
         return not self._thread.is_alive() and (self._cutting is None or not self._cutting.is_alive())
 
     def _connect(self) -> None:
@@ -137,7 +138,7 @@ class StoreConnection:
         return None
 
     def _opened(self) -> list[Socket]:
-        """The connections to that port that are new."""
+        """Returns the connections to the store's port that were opened since this attempt started."""
         before = self._before
         if before is None:
             return []

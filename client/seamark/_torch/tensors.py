@@ -12,7 +12,7 @@ from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_pat
 from torch.utils._pytree import tree_leaves as tree_leaves
 
 version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
-"""Counts the changes in place, except for those through ``.data``."""
+"""Returns a tensor's version counter, which counts in-place changes except those through ``.data``."""
 shard_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
 """This rank's part of a DTensor. ``to_local`` is slower, and autograd records it."""
 
@@ -24,13 +24,13 @@ def local(tensor: Any) -> torch.Tensor:
 
 
 def locals_of(tensors: Iterable[Any]) -> list[torch.Tensor]:
-    """`local` for many. A plain tensor stands for itself, which is quicker."""
+    """Applies `local` to many tensors. Plain tensors are returned as they are, which is faster."""
     found = [getattr(tensor, "_local_tensor", tensor) for tensor in tensors]
     return [tensor if type(tensor) is torch.Tensor and not tensor.requires_grad else tensor.data for tensor in found]
 
 
 def plain_parts(tensor: Any) -> list[torch.Tensor]:
-    """The tensors that have its memory on this rank. A quantized weight of torchao has its values and its scales."""
+    """Flattens a tensor subclass into its local plain tensors, such as a torchao weight's values and scales."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
     inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
@@ -38,12 +38,15 @@ def plain_parts(tensor: Any) -> list[torch.Tensor]:
 
 
 def is_sharded(value: object) -> bool:
-    """Whether it is a DTensor."""
+    """Whether ``value`` is a DTensor."""
     return hasattr(value, "_local_tensor")
 
 
 def has_memory(tensor: Any) -> bool:
-    """False for a parameter that FSDP has freed or that is not made yet, and for an outdated output of a CUDA graph."""
+    """Whether ``tensor`` has accessible storage.
+
+    False for a lazy parameter, a parameter that FSDP has freed, and a stale CUDA graph output.
+    """
     if torch.nn.parameter.is_lazy(tensor):
         return False
     own = getattr(tensor, "_local_tensor", tensor)

@@ -21,7 +21,7 @@ NEEDED = {
 
 
 def check_torch() -> None:
-    """Raise a RestartError if a name is missing."""
+    """Raise a RestartError if the installed torch lacks an API listed in `NEEDED`."""
     lacking = [
         f"{module}.{name}"
         for module, names in NEEDED.items()

@@ -1,6 +1,6 @@
 """Lets torch's threads finish before Python shuts down, and finds those that have no name.
 
-The keeper loads this file by path, so it imports only the standard library.
+The fork server loads this file by path, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 import time
 
 TORCH_THREADS = (b"pt_gloo", b"pt_autograd")
-"""Beginnings of the names of torch's threads that free tensors, for which they need the interpreter's lock."""
+"""Name prefixes of the torch threads that free tensors, for which they need the GIL."""
 NAMED_SINCE = (2, 13)
 """The oldest torch that is known to name all threads of Gloo."""
 TIMEOUT = 2.0

@@ -1,4 +1,4 @@
-"""What each rank tells the others at the begin of an iteration, and what all ranks conclude from it."""
+"""The reports that ranks exchange when a wrapper iteration starts, and the recovery plan derived from them."""
 
 from __future__ import annotations
 
@@ -10,44 +10,44 @@ from seamark.live.plan import PeerPlan, PeerReport, StatePhase, decide, parts_of
 
 
 class InMemory(NamedTuple):
-    """The state that a process has kept through a fault."""
+    """Describes the live state that a process still holds in memory after a fault."""
 
     phase: StatePhase = StatePhase.EMPTY
     step: int = 0
     part: Shard = ()
     parts: Sequence[Shard] = ()
-    """By rank: the part that it had before the fault."""
+    """The model shard that each rank held before the fault, indexed by rank."""
     was_rank_0: bool = False
     has_own_objects: bool = False
-    """Whether each rank has objects of its own, which a lost one may not have copied in this step."""
+    """Whether there are rank-local objects, which a lost rank may not have copied in this step."""
     differing: Sequence[str] = ()
-    """The objects that each rank has of its own, as a pipeline's stages. Then each rank has a part of its own."""
+    """Names of objects that differ by rank, such as pipeline stages. If there are any, no two ranks are replicas."""
 
 
 class Introduction(NamedTuple):
-    """One rank's message to all others."""
+    """The message that each rank sends to all others when a wrapper iteration starts."""
 
     memory: InMemory
     committed: int
-    """The committed steps as its host has noted them."""
+    """The number of committed steps, as recorded on this rank's host."""
     random_id: str
 
 
 class Agreement(NamedTuple):
-    """How the ranks go on. The lists have an entry for each rank."""
+    """The ranks' shared decision on how to resume. The lists are indexed by rank."""
 
     plan: PeerPlan
     parts: list[Shard]
-    """The part that each rank needs; empty if the ranks have to find it out from their new objects."""
+    """The model shard that each rank needs; empty if the ranks must derive it from their newly built objects."""
     committed: int
-    """The most steps that were committed before the fault."""
+    """The highest number of committed steps that any rank knows of."""
     attempt: str
-    """The id of this iteration. No other iteration has it, also not in another job."""
+    """The id of this wrapper iteration, unique across iterations and jobs."""
     differing: Sequence[str] = ()
 
 
 def agree(ranks: Sequence[Introduction]) -> Agreement:
-    """The agreement, which each rank computes from the same messages."""
+    """Decides how to resume. Every rank computes the same result from the same messages."""
     memories = [rank.memory for rank in ranks]
     # A fault may have come while the ranks found out that they differ.
     before = max((memory.parts for memory in memories), key=lambda parts: len(set(parts)))

@@ -1,6 +1,7 @@
-"""A new process gets the parameters of another rank with the same part. This module finds out whether they are equal.
+"""Checks that ranks with the same model shard are replicas of each other.
 
-If they are not, as in a pipeline, its functions return a `Difference`, and each rank gets a part of its own.
+A replacement process receives its parameters from such a rank. If the ranks differ, as pipeline stages do, these
+functions return a `Difference`, and each rank is then treated as holding a unique shard.
 """
 
 from __future__ import annotations
@@ -22,23 +23,29 @@ from seamark._torch.tensors import is_sharded, local, tree_leaves
 from seamark._worker.notices import tell_user
 
 TOLERANCE = 1e-4
-"""Different processors may round an update differently. Relative to the norm of a parameter, that is far less."""
+"""Allowed difference between replicas, relative to a parameter's norm.
+
+Different hardware may round an update differently, but by far less than this.
+"""
 
 
 class Difference(NamedTuple):
-    """The name of an object or parameter that ranks with the same part don't have in common, and how they differ."""
+    """Names an object or parameter that differs between ranks with the same shard, and describes how."""
 
     name: str
     how: str
 
 
 def first_of(parts: Sequence[Shard], rank: int) -> int:
-    """The first rank that has the same part of the model."""
+    """Returns the lowest rank that holds the same model shard as ``rank``."""
     return parts.index(parts[rank])
 
 
 def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | None:
-    """Finds ranks whose objects are not built alike. All ranks call this together."""
+    """Checks that ranks with the same shard built the same object names and parameter shapes.
+
+    Must be called on all ranks.
+    """
     own = {
         *state.objects,
         *(f"{name} {list(local(parameter).shape)}" for name, parameter in state.named_parameters().items()),
@@ -54,15 +61,16 @@ def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | 
 def make_equal(
     state: TrainingState, parts: Sequence[Shard], built: Mapping[str, int], *, is_seeded: bool
 ) -> Difference | None:
-    """Gives all ranks the first weights of the first rank with their part. All ranks call this together.
+    """Copies the initial weights from the lowest rank of each shard to its replicas. Must be called on all ranks.
 
-    It changes nothing if neither DDP nor a device mesh says that a differing parameter is the same on all ranks.
+    Returns a `Difference` and changes nothing if neither DDP nor a device mesh says that a differing parameter is
+    replicated.
 
     Args:
         state: a new state, just before its first step.
-        parts: by rank.
+        parts: the model shard of each rank.
         built: the checksums of the parameters as ``build`` has returned them.
-        is_seeded: whether the script has set a seed. If not, first weights differ by chance, and only the first step
+        is_seeded: whether the script has set a seed. If not, initial weights differ by chance, and only the first step
             shows whether the ranks train them alike.
     """
     parameters = state.named_parameters()
@@ -112,12 +120,14 @@ def _take_from_first(
 def compare_values(
     state: TrainingState, parts: Sequence[Shard], step: int, others: Mapping[str, Any]
 ) -> Difference | None:
-    """Finds parameters that have drifted apart, and names the rest that differs. All ranks call this together.
+    """Finds parameters that diverged between replicas, and warns about other state that differs.
+
+    Must be called on all ranks.
 
     Args:
-        state: with the buffers as the forward pass has left them.
-        parts: by rank.
-        step: the steps that are done.
+        state: the training state, with the buffers as the forward pass left them.
+        parts: the model shard of each rank.
+        step: the number of completed steps.
         others: the states of the objects that a new process gets from another rank.
     """
     rank, parameters = dist.get_rank(), state.named_parameters()

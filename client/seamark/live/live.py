@@ -30,7 +30,7 @@ from seamark.live.live_state import Build, LiveState
 from seamark.live.plan import StatePhase
 
 VOTE_BITS = 20
-"""For each count in the vote. They are all in one number, because Gloo sends messages for each element."""
+"""Bits per counter in the commit vote. The counters share one integer because Gloo sends messages for each element."""
 
 
 class Live:
@@ -61,7 +61,7 @@ class Live:
         self.state, self.accelerate_rules = self._kept.state, self._kept.accelerate_rules
         self._is_tensor_parallel = self.state.is_tensor_parallel()
         self._setup: RepeatedSetup | None = None
-        """Until the script has come to the loop in which the training goes on."""
+        """Checks the setup code that runs again on resume. None once the script reaches the loop that resumes."""
         if self.step:
             is_first = self.step == self._run.training.first_step
             self._setup = RepeatedSetup(
@@ -127,8 +127,8 @@ class Live:
         seed=None)``, the RNGs are not reseeded.
 
         Raises:
-            RuntimeError: no step was committed, or parameters, hyperparameters or a schedule were changed outside of
-                ``commit``. Such a change ends the job, as `RestartAbort` does.
+            RuntimeError: no step was committed, or parameters, hyperparameters or an LR scheduler were changed outside
+                of ``commit``. Such a change ends the job, as `RestartAbort` does.
             CheckpointError: the last step can't be saved in the directory.
         """
         return self._steps(until, sys._getframe(1))
@@ -172,7 +172,7 @@ class Live:
             self._run.leave()
 
     def _begin_loop(self, until: int, where: tuple[str, int], variables: Mapping[str, Any]) -> None:
-        """Checks the script's code before the loop, and undoes what it has done a second time."""
+        """Checks the setup code before the loop, and undoes the state changes that it repeated after a restart."""
         self.state.follow_models()
         self.state.settings.freeze_again()
         if self._setup:
@@ -187,8 +187,8 @@ class Live:
                 self._setup = None
         elif self.step >= until > 0 and self._rank == 0:
             tell_user(
-                "a live.steps(N) makes no step, because the training is at step N or later. N counts from the begin "
-                "of the training: give each further loop a higher one"
+                "a live.steps(N) loop runs no steps, because the run is already at step N or later. N counts from "
+                "the start of the run: give each later loop a higher N"
             )
         if self.step < until:
             idle, self._before_loop, self._kept.after_loop = self._kept.after_loop or self._before_loop, None, None
@@ -215,7 +215,7 @@ class Live:
         self._kept.seeding.after_loop(self.step)
 
     def _is_full_check(self) -> bool:
-        """Whether this step compares values, which takes time: steps 0, 1, 2, 4, 8 and so on of a run do."""
+        """Whether this step runs the expensive value comparisons: true for steps 0, 1, 2, 4, 8, ... of a run."""
         done = self.step - (self._run.training.first_step or 0)
         return done & (done - 1) == 0
 
@@ -255,13 +255,14 @@ class Live:
         Args:
             updates: the functions that change the state, in order, such as ``live.optimizer.step`` and
                 ``live.schedule.step``. They run once all ranks have complete gradients, and no restart interrupts them.
-                They must not communicate: clip gradients before.
+                They must not communicate: clip gradients before calling ``commit``.
 
         Raises:
-            TypeError: an update is not a function, or a ``state_dict`` has other things than tensors and plain data.
+            TypeError: an update is not a function, or a ``state_dict`` contains objects other than tensors and plain
+                data.
             RuntimeError: parameters were changed outside of ``commit``, an update has communicated or belongs to an
-                object that ``build`` has not returned, there are gradients but no updates, or this is not the one
-                ``commit`` of a step of ``live.steps``.
+                object that ``build`` has not returned, there are gradients but no updates, or ``commit`` was called
+                twice in a step or outside of ``live.steps``.
         """
         if not self.is_in_step:
             raise RuntimeError(
@@ -272,7 +273,7 @@ class Live:
         if not updates and self.state.gradients():
             raise RuntimeError(
                 f"live.commit() got no functions, but step {self.step} has gradients, which a fault would delete: to "
-                "add up gradients, call backward() several times in one step. To skip a step, don't commit it"
+                "accumulate gradients, call backward() several times in one step. To skip a step, don't commit it"
             )
         self._commit(updates, skips=False)
 
@@ -312,10 +313,10 @@ class Live:
 
         Args:
             ready: whether this rank has the buffers of rank 0, as far as it can tell.
-            skips: whether it has ended the step without a commit.
+            skips: whether this rank ended the step without a commit.
 
         Returns:
-            Whether all ranks are ready, and whether one of them has to end (SIGTERM).
+            Whether all ranks are ready, and whether any rank received SIGTERM.
         """
         self._raise_if_interrupted()
         if ready:
@@ -331,7 +332,7 @@ class Live:
         return not_ready == 0, ending > 0
 
     def _raise_if_interrupted(self) -> None:
-        """Returns when the collectives on the GPU have ended, and not by an abort."""
+        """Waits for pending GPU collectives, and raises `RestartInterrupt` if this iteration was aborted."""
         if nccl.groups():
             gpu.synchronize()
             if self._call.is_given_up:

@@ -1,4 +1,4 @@
-"""What a process keeps of a training through a fault, and how the ranks get a common state at each start."""
+"""The state that a process keeps across a fault, and how the ranks reach a consistent state at each start."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ Build = Callable[[], Mapping[str, Any]]
 
 
 class LiveState(CommittedState):
-    """A training in this process. All ranks make it together.
+    """This process's live state for one run. Must be constructed on all ranks.
 
     Attributes:
         step: the next step to compute.
-        open_step: the last one that has begun.
+        open_step: the last step that has started.
         updates: the functions of the last commit, until they have run.
-        after_loop: the parameters as the last loop has left them, until another one begins.
-        step_has_ended: whether all ranks had run the code behind the commit from which this attempt goes on.
+        after_loop: the parameters as the last loop left them, until the next loop starts.
+        step_has_ended: whether all ranks had run the code that follows the commit from which this attempt resumes.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class LiveState(CommittedState):
         return self._rank in agreed.plan.sources and agreed.parts[self._rank] == ()
 
     def _make_objects(self, agreed: Agreement, build: Build, seed: int | EllipsisType | None) -> None:
-        """Goes on with the objects of the last iteration, or builds new ones."""
+        """Reuses the objects of the previous wrapper iteration if possible, and otherwise calls ``build``."""
         kept = self._kept
         self.seeding: Seeding = kept.seeding if kept else Seeding(seed)
         if kept:
@@ -134,7 +134,7 @@ class LiveState(CommittedState):
         if kept and kept._fits(build):
             self.state = kept.state
             self._shared: set[int] = kept._shared
-            """The ids of the objects that the script has not only from this one."""
+            """The ids of the objects that ``build`` passes through from the script instead of creating them."""
             return
         self._training.repeat_random_numbers()
         # Without a seed, the script's later random numbers depend on those that build has drawn.
@@ -144,15 +144,15 @@ class LiveState(CommittedState):
         self.seeding.after_build()
 
     def _take_over(self, agreed: Agreement) -> PeerPlan:
-        """Gives the objects the state of the last iteration, if this rank keeps it. Returns the plan that holds."""
+        """Carries over the state that this rank kept from the previous iteration, if any. Returns the final plan."""
         kept, plan, memory = self._kept, agreed.plan, self._training.memory
         self.computed_in = kept.computed_in if kept else None
         part = agreed.parts[self._rank] if plan.step is not None else ()
         self.differing: Sequence[str] = agreed.differing if plan.step is not None else ()
-        """As in `InMemory`."""
+        """Names of the objects that differ by rank. See `InMemory.differing`."""
         if part and not all(gather(self._has_part(part[:-1] if self.differing else part))):
             # All ranks continue from the saved state, which can be divided in any way.
-            plan = PeerPlan(None, why="the model is divided in another way than before")
+            plan = PeerPlan(None, why="the model is sharded differently than before")
             self.differing = ()
             if kept:
                 kept = self._call.kept_live = None
@@ -161,7 +161,7 @@ class LiveState(CommittedState):
         self.accelerate_rules: AccelerateRules = AccelerateRules(self.state)
         self.parts = agreed.parts if plan.step is not None else gather(self.state.shard)
         self._shards = [part[:-1] for part in self.parts] if self.differing else self.parts
-        """By rank: its place in the device mesh."""
+        """Each rank's coordinates in the device mesh."""
         if self._rank == 0 and not agreed.committed and not self._training.directory:
             # So a job that is stopped says that nothing is on a disk.
             report_found(None, None)
@@ -173,13 +173,16 @@ class LiveState(CommittedState):
         return plan
 
     def _has_part(self, part: Shard) -> bool:
-        """Whether `build` has divided the model as the plan says, and as this rank had it before the fault."""
+        """Whether ``build`` sharded the model as the plan expects, with the same local shapes as before the fault."""
         states = self.state, (self._kept or self).state
         shapes = [[local(parameter).shape for parameter in state.all_parameters()] for state in states]
         return self.state.shard == part and shapes[0] == shapes[1]
 
     def _read_from_peers(self, plan: PeerPlan, receiver: Receiver | None) -> Found | None:
-        """Sends and receives the states, as the plan says. They are loaded at once, for another fault to find them."""
+        """Transfers states between ranks according to ``plan``.
+
+        A received state is loaded immediately, so that it survives another fault.
+        """
         if plan.step is None:
             return None
         for to, source in plan.sources.items():
@@ -194,7 +197,10 @@ class LiveState(CommittedState):
         return Found(self.step, {}, "ranks")
 
     def _start_from(self, found: Found | None, committed: int) -> str:
-        """Takes over a snapshot or a saved state, and says which. Without one, the objects stay as they were built."""
+        """Loads the snapshot or checkpoint ``found``, and returns a description of it for the log.
+
+        If ``found`` is None, the objects stay as they were built.
+        """
         self.seeding.take_from_script()
         self.computed_in = None
         if found:
@@ -261,7 +267,7 @@ class LiveState(CommittedState):
         return self.step == self.open_step
 
     def update(self) -> None:
-        """Applies the functions of the last commit."""
+        """Runs the update functions passed to the last commit, and advances the step."""
         before = _collectives_begun()
         self.phase = StatePhase.TORN
         for update in self.updates:
@@ -308,13 +314,13 @@ class LiveState(CommittedState):
         return state
 
     def check_savable(self) -> None:
-        """Raises a TypeError that names a value which can't be saved. Otherwise only a fault would show it."""
+        """Raises a TypeError if a value in the state can't be saved, so that this shows before the first fault."""
         if not self._is_savable:
             pack(self.for_snapshot())
             self._is_savable = True
 
     def give_own_parts(self, difference: Difference | None) -> None:
-        """From now on no rank gets the state of another one, if they differ."""
+        """Stops treating ranks as replicas if ``difference`` is set, so that no rank receives another's state."""
         if difference is None or self.differing:
             return
         self.differing = [difference.name]
@@ -329,11 +335,11 @@ class LiveState(CommittedState):
     # --- after a fault -------------------------------------------------------------------------------------
 
     def close_loaders(self) -> None:
-        """Lets go of the loaders of the interrupted function, which makes new ones."""
+        """Releases the loaders of the interrupted function, which creates new loaders when it restarts."""
         self.positions.close()
 
     def report(self) -> InMemory:
-        """What this rank has in memory."""
+        """Describes the state that this rank has in memory, for the other ranks."""
         # The code after the loop may have loaded the best weights, or merged adapters, and it runs again.
         is_changed = self.after_loop and self.after_loop.changed()
         phase = StatePhase.TORN if is_changed or self._run.is_refused else self.phase
@@ -357,7 +363,7 @@ class LiveState(CommittedState):
         self.state.undo_forward()
 
     def _fits(self, build: Build) -> bool:
-        """Whether the function can go on with these objects."""
+        """Whether the restarted function can reuse this state's objects instead of calling ``build`` again."""
         if self.state.is_sharded:
             # They refer to the process groups of the last iteration, which are gone.
             return False
@@ -366,5 +372,5 @@ class LiveState(CommittedState):
 
 
 def _collectives_begun() -> int:
-    """How many collectives this process has begun in its process groups."""
+    """Returns the number of collectives that this process has launched in its foreground process groups."""
     return nccl.collectives_begun(foreground_groups())

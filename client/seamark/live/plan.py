@@ -1,6 +1,8 @@
-"""After a fault: from which step do the ranks go on, and who sends its state to whom? A pure function of their reports.
+"""Chooses the step to resume from after a fault, and which ranks send their state to which.
 
-A step ends in three moves: all gradients are complete, all ranks vote, each rank updates its state. No rank passes the
+The plan is a pure function of the ranks' reports.
+
+A step ends in three phases: all gradients are complete, all ranks vote, each rank updates its state. No rank passes the
 vote before all ranks have complete gradients. So if one rank has updated its state, every other survivor can do so too,
 and the survivors always find a common step.
 """
@@ -18,21 +20,21 @@ class StatePhase(IntEnum):
     EMPTY = 0
     """No state: a new process."""
     TORN = 1
-    """An update began and failed."""
+    """The state is inconsistent, for example because an update started and failed."""
     READY = 2
     """The state of ``step``, and complete gradients to update it."""
     WHOLE = 3
-    """The state of ``step``."""
+    """A consistent state at the start of ``step``."""
 
 
 class PeerReport(NamedTuple):
-    """What a rank tells the others.
+    """One rank's input to the recovery plan.
 
     Attributes:
-        phase: what it has in memory.
+        phase: the condition of the rank's in-memory state.
         step: the next step to compute.
-        shard: the part of the model that it has. Ranks with the same shard have equal states.
-        wanted: the part that it needs from now on.
+        shard: the model shard that the rank holds. Ranks with the same shard have equal states.
+        wanted: the shard that the rank needs from now on.
     """
 
     phase: StatePhase
@@ -42,12 +44,12 @@ class PeerReport(NamedTuple):
 
 
 class PeerPlan(NamedTuple):
-    """How the ranks go on.
+    """The plan for resuming from the memory of the surviving ranks.
 
     Attributes:
         step: the next step of all ranks; None if a shard is lost.
         updating: the ranks that still have to apply their last update.
-        sources: by rank without a usable state: the rank that sends it.
+        sources: maps each rank without a usable state to the rank that sends it a state.
         why: where the state comes from, or why no rank has it.
     """
 
@@ -58,10 +60,10 @@ class PeerPlan(NamedTuple):
 
 
 def decide(reports: Sequence[PeerReport], *, gradients_are_certain: bool = True) -> PeerPlan:
-    """The plan, which each rank computes from the same reports.
+    """Computes the recovery plan. Every rank gets the same result from the same reports.
 
     Args:
-        reports: by rank.
+        reports: the report of each rank.
         gradients_are_certain: whether READY proves that the step has all it needs: complete gradients, and the buffers
             of rank 0. Otherwise an update counts only if a rank has passed the vote.
     """
@@ -97,9 +99,9 @@ def decide(reports: Sequence[PeerReport], *, gradients_are_certain: bool = True)
 
 
 def parts_of(before: Sequence[tuple[int, ...]], world_size: int) -> list[tuple[int, ...]] | None:
-    """Which part of the model each rank needs, from the parts that the ranks had before; None if that does not fit.
+    """Returns the model shard that each rank needs, given the shards that the ranks held ``before``.
 
-    With fewer or more ranks than before, whole replicas must have left or come.
+    The world size may only change by whole replicas. Otherwise the result is None.
     """
     if len(before) == world_size:
         return list(before)

@@ -1,4 +1,4 @@
-"""Sets the random numbers of a training, so that a fault changes none of them."""
+"""Seeds the RNGs of a run so that a fault does not change the values they produce."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from seamark._worker.notices import tell_user
 
 
 class Seeding:
-    """The random numbers of one training in this process.
+    """Manages the RNG seeds of one run in this process.
 
     Args:
         seed: as in `CallWrapper.live`.
@@ -35,7 +35,10 @@ class Seeding:
         self._seeds = Seeds(0, 0, [0])
         self._after_build: dict[str, Any] = {}
         self._as_seeded = b""
-        """The generators as they were set last, if this rank has to find out whether the script draws from them."""
+        """The RNG state right after the last seeding, to detect whether the script draws from it.
+
+        Empty if this rank is not checking.
+        """
 
     @property
     def seed(self) -> int | None:
@@ -43,46 +46,46 @@ class Seeding:
         return self._seeds.setup if self._given is ... else self._given
 
     def to_keep(self) -> dict[str, Value]:
-        """What each rank has to keep in each step."""
+        """Returns the RNG state as an object to copy in each step if ``seed=None``, and otherwise an empty dict."""
         return {RANDOM_NUMBERS: Value(get_random_numbers, put_back_random_numbers)} if self._given is None else {}
 
     def packed(self) -> tuple[Any, ...]:
-        """The value of ``Metadata.seeds``."""
+        """Returns the seeds for ``Metadata.seeds``."""
         return tuple(self._seeds)
 
     def load(self, packed: Any) -> None:
-        """Takes over the value of ``Metadata.seeds``; None if the state has none."""
+        """Loads the seeds from ``Metadata.seeds``. ``packed`` is None if the saved state has no seeds."""
         saved = Seeds(*packed) if packed else Seeds(0, 0, ())
         is_outdated = len(saved.twins) != dist.get_world_size() == len(self._seeds.twins)
         self._seeds = saved._replace(twins=self._seeds.twins) if is_outdated else saved
 
     def described(self) -> dict[str, str]:
-        """The seed as a setting."""
+        """Returns the script's seed, if it is used, as an entry for comparing settings on resume."""
         return {"the seed": str(self._seeds.setup)} if self._given is ... and self.script_has_seed else {}
 
     @property
     def script_has_seed(self) -> bool:
-        """Whether the script has set one. If not, torch has chosen one of 64 bits, which is another in each run."""
+        """Whether the script has set a seed. Otherwise torch picks a random 64-bit seed in each run."""
         return self._seeds.setup < 2**32
 
     def after_build(self) -> None:
-        """Remembers the generators for the code before the first step."""
+        """With ``seed=None``, records the RNG state for the setup code that precedes the first step."""
         if self._given is None:
             self._after_build = get_random_numbers()
 
     def take_from_script(self) -> None:
-        """Begins with the script's own seeds. All ranks call this together."""
+        """Initializes the seeds from each rank's ``torch.initial_seed()``. Must be called on all ranks."""
         self._seeds = Seeds.of_script(gather(torch.initial_seed()))
 
     def before_setup(self, step: int) -> None:
-        """What the function draws before its first step, such as a split of the data, is the same after a restart."""
+        """Sets the RNG state so that setup code, such as a random data split, gives the same result on restart."""
         if self.seed is None:
             put_back_random_numbers(self._after_build)
         else:
             self._set(self.seed, BEFORE_STEPS, 0, is_watched=step == 0)
 
     def before_first_step(self) -> None:
-        """Follows a script that has seeded again. All ranks call this together."""
+        """Adopts the new seeds if the script reseeded during its setup. Must be called on all ranks."""
         if self._given is ...:
             by_rank = gather(torch.initial_seed())
             if by_rank[0] != mixed_seed(self._seeds.setup, BEFORE_STEPS, 0):
@@ -91,20 +94,24 @@ class Seeding:
                 self.name_difference()
 
     def before_step(self, step: int, *, is_tensor_parallel: bool, is_watched: bool) -> None:
-        """Each rank draws numbers of its own. With tensor parallelism, ranks with equal seeds draw alike."""
+        """Seeds the RNGs for ``step``, differently on each rank.
+
+        With tensor parallelism, ranks that the script seeded equally get the same RNG state.
+        """
         rank = self._seeds.twin_of(dist.get_rank()) if is_tensor_parallel else dist.get_rank()
         self._set(self._seed_of_steps(), step, rank, is_watched=is_watched)
 
     def after_loop(self, step: int) -> None:
-        """What the function draws after its loop is the same also if a restart has left no step to compute."""
+        """Seeds the RNGs for the code after the loop, so that it is reproducible even if a restart ran no steps."""
         self._set(self._seed_of_steps(), step, self._seeds.twin_of(dist.get_rank()), is_watched=False)
 
     def name_difference(self, *, has_drawn: bool = False) -> None:
-        """Tells the user if the script has drawn numbers that it would not have drawn without Seamark."""
+        """Warns if the script drew random values that differ from those of a run without Seamark."""
         if self._as_seeded and (has_drawn or self._as_seeded != to_bytes(get_random_numbers())):
             tell_user(
-                "the random numbers of steps and loaders come from the script's seed, the step and the rank, so "
-                "they are not those of the script without Seamark. To keep those, pass seed=None to call.live()"
+                "the RNGs of steps and loaders are seeded from the script's seed, the step and the rank, so random "
+                "values differ from a run without Seamark. To keep the script's own RNG sequence, pass seed=None to "
+                "call.live()"
             )
         self._as_seeded = b""
 

@@ -49,7 +49,7 @@ def test_after_sigterm_the_same_ranks_continue_from_the_disk_and_others_are_refu
     command, term = [SCRIPT, "zero3"], f"term:{7 * updates_per_step(plain('zero3'))}"
     train_with_faults(tmp_path, term, command, *PRELOAD, code=143)
     terminal = train_with_faults(tmp_path, term, command, *PRELOAD, ranks=1, code=3)
-    assert "the saved state of 2 ranks can't be divided among these 1" in terminal
+    assert "the saved state of 2 ranks can't be resharded for the current 1" in terminal
     # After the training, when DeepSpeed has loaded the best checkpoint, a kill repeats no step.
     (script := tmp_path / "killed_at_the_end.py").write_text(KILLED_AT_THE_END)
     train_with_faults(tmp_path, term, [script, "zero3"], *PRELOAD)

@@ -224,7 +224,7 @@ def test_each_rank_gets_its_own_values_back_and_the_bits_are_those_of_the_plain_
     assert said["live"] == said["plain"]
     assert said["live"][0][1] != said["live"][1][1]
     assert {"forward-1", "backward-1", "both-0", "both-1", "commit-0"} <= {path.name for path in tmp_path.iterdir()}
-    assert "has an older value" not in terminal
+    assert "may be stale" not in terminal
 
 
 @needs_fsdp2_on_cpus

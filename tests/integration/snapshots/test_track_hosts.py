@@ -203,7 +203,7 @@ def test_what_the_lost_hosts_have_saved_is_divided_among_fewer_ranks(history: Hi
 def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts: Hosts, tmp_path: Path) -> None:
     def is_refused(run: Run) -> None:
         assert run.finish(PATIENCE) == 3, run.text()
-        assert "state of 2 ranks can't be divided among these 1, because each had its own model" in run.text()
+        assert "state of 2 ranks can't be resharded for the current 1, because each had its own model" in run.text()
 
     hosts.keep(*"ef")
     with hosts.run(tmp_path / "pipeline", "1:2", "--pipeline") as run:

@@ -25,6 +25,6 @@ def test_other_settings_of_the_state_are_checked_before_a_rank_starts(setting: s
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "never", "2m", "86401"])
 def test_any_other_is_refused_at_the_submission(text: str) -> None:
-    with pytest.raises(click.UsageError, match=f"{SAVE_TIMEOUT}={text} is no time to save: set it to"):
+    with pytest.raises(click.UsageError, match=f"{SAVE_TIMEOUT}={text} is not a valid save timeout: set it to"):
         worker_environment({}, [f"{SAVE_TIMEOUT}={text}"], role="", virtual_local_rank=False)
     assert save_timeout({SAVE_TIMEOUT: text}) == writer.save_timeout({SAVE_TIMEOUT: text}) == 30

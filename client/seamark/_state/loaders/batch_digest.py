@@ -1,4 +1,4 @@
-"""A number that tells one batch from another, and is the same in each process."""
+"""Computes a checksum that identifies a batch across processes."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ import torch
 from seamark._torch.tensors import has_memory, local
 
 ELEMENTS = 2_048
-"""About so many elements of a tensor count, evenly spread. All of them would take as long as a step."""
+"""The approximate number of evenly spaced elements hashed per tensor. Hashing all would take as long as a step."""
 VALUES = 256
-"""About so many values of a batch count. Each container divides its room among what it holds."""
+"""The approximate number of values hashed per batch. Each container splits its budget among its items."""
 
 
 def digest_of_batch(batch: object) -> int:
-    """A checksum of some of the tensors, arrays, numbers and texts in a batch. Checkpoints have it, so it stays."""
+    """Returns a checksum of a sample of the tensors, arrays, numbers and strings in a batch.
+
+    Checkpoints store the result, so the algorithm must not change.
+    """
     digest = 0
     # A batch may be any object of the script, and what can't be read does not count.
     with contextlib.suppress(Exception):

@@ -1,7 +1,7 @@
-"""The batches of a rank, epoch after epoch, and its position in them.
+"""Iterates over a rank's batches across epochs, and saves and restores the position.
 
-No loader is trusted to come back to a position. It has to give the last batches before it once more, and these are
-compared with what it gave the first time. The quick ways come first: the loader's own state, or ``passes``.
+A restored position is verified: the loader must yield the last batches before it again, and these are compared with the
+originals. The fast methods are tried first: the loader's own ``state_dict``, or skipping indices (``passes``).
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ from seamark._worker.step_hooks import STEP_HOOKS
 Batch = TypeVar("Batch")
 
 COMPARED = 4
-"""At least so many batches lie between a state of the loader and a position that is reached from it."""
+"""The minimum number of batches replayed for verification between a loader's saved state and the target position."""
 _WITHOUT_DRAWS = {type(None), itertools.repeat, *(type(iter(plain)) for plain in (range(0), [0], ()))}
 
 
 class Batches(Generic[Batch]):
-    """The batches of a loader, epoch after epoch. Made by `Tracked.data` and `Live.data`.
+    """A resumable iterator over a loader's batches across epochs, returned by `Tracked.data` and `Live.data`.
 
     Args:
-        loader: a DataLoader, or any other iterable. After a fault it continues at once if its data set has indices, or
-            if it has a ``state_dict`` that restores its order. Of others, the batches of the epoch are loaded again.
+        loader: a DataLoader, or any other iterable. It resumes immediately if its dataset is map-style or its
+            ``state_dict`` restores its order. Otherwise the epoch's earlier batches are loaded again.
         position: where to begin; None for the first batch.
-        seed: with the rank, it decides the random numbers that the loader draws for each batch; None leaves them alone.
+        seed: together with the rank, determines the RNG state for loading each batch. None disables reseeding.
         rank: this rank.
         on_all_ranks: as in `go_to`.
         call: the function that the script has called, for messages.
@@ -80,18 +80,18 @@ class Batches(Generic[Batch]):
         self._only_pass: Pass | None = None
         self._needs_later_state = False
         self._keeps_batches = False
-        """Whether it hands out earlier batches again, so that these have to be real and equal too."""
+        """Whether the iterable caches and repeats earlier batches, which must then be reloaded identically."""
         self._has_other_kept_batches = False
         if position is not None:
             self.go_to(position, on_all_ranks)
 
     def go_to(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> None:
-        """Continues at this position.
+        """Moves the loader to ``position``.
 
         Args:
-            position: as `position` has returned it.
-            on_all_ranks: tells whether its argument is true on all ranks. They have to come back to their positions in
-                the same way, because a loader may communicate.
+            position: a value returned by `position`.
+            on_all_ranks: returns whether its argument is true on all ranks. All ranks must restore their positions by
+                the same method, because a loader may run collectives.
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
@@ -102,9 +102,9 @@ class Batches(Generic[Batch]):
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
                 tell_user(
-                    f"{self._name} keeps its batches, as itertools.cycle does, and they have got other random numbers "
-                    "than before the restart: when they come again, the result differs from that of an undisturbed "
-                    "run. To avoid that, make a new pass over the data in each epoch"
+                    f"{self._name} keeps its batches, as itertools.cycle does, and they were reloaded with a "
+                    "different RNG state than before the restart: when they are reused, the result differs from that "
+                    "of an undisturbed run. To avoid that, make a new pass over the data in each epoch"
                 )
         if before:
             put_back_random_numbers(before)
@@ -116,7 +116,7 @@ class Batches(Generic[Batch]):
 
     @property
     def loader(self) -> Iterable[Batch]:
-        """As it was given."""
+        """The wrapped loader, as it was passed in."""
         return self._loader
 
     def __iter__(self) -> Batches[Batch]:
@@ -136,14 +136,14 @@ class Batches(Generic[Batch]):
         return next(self)
 
     def skip(self, count: int) -> None:
-        """Leaves out so many batches."""
+        """Loads and discards the next ``count`` batches."""
         progress = replay.ReplayProgress(lambda: self._name, count)
         for taken in range(count):
             next(self)
             progress.after(taken + 1)
 
     def position(self) -> Position:
-        """Where the next batch begins."""
+        """Returns the position of the next batch, which `go_to` can restore."""
         self._keep_state()
         seconds = max([self._seconds, *(found.busy_seconds for found in self._passes)])
         if seconds > replay.LONG_REPLAY and not (self._passes.are_skipping or _has_state(self._loader)):
@@ -166,7 +166,7 @@ class Batches(Generic[Batch]):
 
     @property
     def _inner(self) -> object:
-        """The script's own object, if the loader is one of Seamark's that stands for it."""
+        """The script's iterable, unwrapped if the loader is a Seamark proxy."""
         is_seamarks = type(self._loader).__module__.startswith("seamark.")
         return getattr(self._loader, "value", self._loader) if is_seamarks else self._loader
 
@@ -178,7 +178,10 @@ class Batches(Generic[Batch]):
     # --- the way back --------------------------------------------------------------------------------------
 
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
-        """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
+        """Restores a position by the fastest method that reproduces the batches.
+
+        If the batches still differ after all methods, warns and returns False.
+        """
         states, has_state = wanted.states, _has_state(self._loader) and wanted.taken > 0
         near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
         self._keeps_batches |= type(self._inner) is itertools.cycle
@@ -218,7 +221,7 @@ class Batches(Generic[Batch]):
     def _reaches(
         self, wanted: Position, until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False
     ) -> bool:
-        """One try of `_advance`, after a `_rewind` to this start, if any."""
+        """Rewinds to ``start``, if given, and advances to batch ``until``. Returns whether the batches match."""
         try:
             if start is not None:
                 self._rewind(*start, wanted, skips=skips)
@@ -242,20 +245,20 @@ class Batches(Generic[Batch]):
         if not all(found.is_in_order for found in self._passes):
             return "leave out in_order=False"
         if not all(found.can_begin_again for found in self._passes):
-            return "load without workers: these had kept their own copy of the data set since the first epoch"
+            return "load without workers: the workers had kept their own copy of the data set since the first epoch"
         if any(found.is_persistent for found in self._passes) or getattr(self._loader, "persistent_workers", False):
             return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
         if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
         if len(wanted.draws) >= COMPARED:
-            return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
+            return "shuffle only at the start of an epoch, or with a generator that is an attribute of the sampler"
         return (
             "make a new pass over the same data in each epoch, seed all generators, load in no other thread, and "
             "don't let the loader draw from what the training changes, such as the weights or a replay buffer"
         )
 
     def _rewind(self, taken: int, state: Any, wanted: Position, *, skips: bool) -> None:
-        """Gives the loader the state that it had after so many batches. With None it begins the epoch by itself."""
+        """Loads the ``state`` that the loader had after ``taken`` batches. With None, the epoch starts over."""
         if self._can_begin_again():
             self._batches, self._passes, self._position = None, self._new_passes(), self._position._replace(taken=taken)
         self._passes.go_back_to(None if taken else wanted.passes, skips=skips)
@@ -265,7 +268,7 @@ class Batches(Generic[Batch]):
             self._start_persistent_workers()
 
     def _advance(self, until: int, wanted: Position) -> bool:
-        """Leaves out batches until so many of the epoch are taken. Returns whether they are those of before."""
+        """Discards batches until ``until`` are consumed in this epoch. Returns whether they match the originals."""
         is_same, progress = True, replay.ReplayProgress(lambda: self._name, wanted.taken)
         # Only these need a closer look, and the two last ones tell a pass how far its wrapper loads ahead.
         notable = sorted({1, until - 1, until, *wanted.draws, *wanted.digests})
@@ -382,7 +385,7 @@ class Batches(Generic[Batch]):
         return self._batches
 
     def _repeat_shuffle(self) -> None:
-        """Remembers the generators at the begin of an epoch, or sets them as they were when it began first."""
+        """Records the RNG state at the start of an epoch, or restores it if the epoch is being replayed."""
         if states := self._position.random_numbers:
             put_back_random_numbers(states)
             if self._generator is not None and "loader" in states:
@@ -407,7 +410,10 @@ class Batches(Generic[Batch]):
         return own_random_numbers(mixed_seed(epoch, batch, 0) if batch else epoch)
 
     def _start_persistent_workers(self) -> None:
-        """Their start draws a random number. For a position without passes, that would change the sampler's order."""
+        """Starts persistent workers early, because starting them consumes a random value.
+
+        For a position without saved passes, that would otherwise change the sampler's order.
+        """
         # Without a seed, the first epoch has drawn that number the first time too.
         is_needed = self._seed is not None or self._position.epoch > 0
         is_stream = isinstance(getattr(self._loader, "dataset", None), IterableDataset)
@@ -417,10 +423,9 @@ class Batches(Generic[Batch]):
 
 
 class Epoch(Batches[Batch]):
-    """The batches of one epoch. It can give the batch before a position once more.
+    """A resumable iterator over one epoch, which can yield the last batch before a position again.
 
-    So a loop can find out that there is another batch before it takes a snapshot, and the step of that batch is never
-    the one that a restart finds finished.
+    This lets a loop fetch the next batch before it takes a snapshot. A restart never treats that batch's step as done.
     """
 
     def __init__(self, loader: Iterable[Batch], number: int, rank: int, call: str = "state.epoch()") -> None:
@@ -431,12 +436,15 @@ class Epoch(Batches[Batch]):
 
     @property
     def taken(self) -> int:
-        """The number of batches so far."""
+        """The number of batches fetched so far in this epoch."""
         return self._position.taken
 
     @functools.cached_property
     def length(self) -> int:
-        """After the first batch, the number of all; 0 if that is not known without running the script's code."""
+        """The number of batches in the epoch, valid after the first batch.
+
+        It is 0 if it can't be determined without running the script's code.
+        """
         # A progress bar has what it counts as an attribute.
         items: Any = attributes_of(self._inner).get("iterable", self._inner)
         if type(items) in (range, list, tuple):
@@ -454,22 +462,22 @@ class Epoch(Batches[Batch]):
         return any(self._passes)
 
     def iterator(self) -> Iterator[Batch]:
-        """The loader's own, which is made now if there is none. Whoever takes from it has to call `count`."""
+        """Returns the loader's own iterator, creating it if needed. A caller that consumes it must call `count`."""
         with self._passes.taking(is_one_batch=False):
             return self._open() if self._batches is None else self._batches
 
     def count(self, taken: int) -> None:
-        """Notes that so many batches are taken, of which the latest ones can't be compared."""
+        """Sets the number of fetched batches to ``taken``. The latest batches then have no digests to compare."""
         self._position = self._position._replace(taken=taken)
 
     def close(self) -> None:
-        """Call it when the loop is left. From then on its persistent workers count among those of the process."""
+        """Releases the iterator when the loop exits. Its persistent workers are then tracked per process."""
         self._batches, self._passes = None, Passes()
 
     def go_before_last(
         self, position: Position, on_all_ranks: Callable[[bool], bool], later_state: Callable[[], object] | None = None
     ) -> list[Batch]:
-        """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet.
+        """Moves to ``position`` like `go_to`. Returns a list with the last fetched batch if it is still unused.
 
         A wrapper that prints the script's meters between two batches fails while these are empty. Then there is a
         second try, in which ``later_state`` is called after the first batch.
@@ -494,7 +502,7 @@ class Epoch(Batches[Batch]):
 
 
 def _first_after_lost_draws(position: Position) -> int:
-    """The earliest batch whose generators are saved, if those of earlier ones were dropped; otherwise 0."""
+    """Returns the earliest batch with a saved RNG state if earlier states were dropped, and otherwise 0."""
     return first if len(position.draws) >= COMPARED and (first := min(position.draws)) > 2 else 0
 
 

@@ -1,4 +1,4 @@
-"""What a loader keeps from pass to pass: the epoch in its sampler, a wrapper's count of passes, its own generators."""
+"""Loader state that persists between passes: the sampler's epoch, a wrapper's pass count, and private RNGs."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of
 from seamark._torch.modules import registered_names
 
 MOST_OBJECTS = 300
-"""The search ends after so many, the nearest first."""
+"""The maximum number of objects visited in the breadth-first search of a loader."""
 MOST_ITEMS = 32
-"""A longer list holds samples, and no transformations or further data sets."""
+"""The maximum length of a searched container. Longer ones are assumed to hold samples, not transforms or datasets."""
 
 _first_numbers: dict[int, dict[str, Any]] = {}
-"""By the id of a living loader, the numbers that it had when it was first seen."""
+"""Maps the id of each live loader to its numeric attributes when it was first seen."""
 
 
 def generators_in(thing: object) -> dict[str, Any]:
-    """By their paths, the generators of random numbers in an object and its parts."""
+    """Returns the RNGs in ``thing`` and its nested objects, keyed by attribute path."""
     return {path: value for path, _, _, value in _attributes_in(thing) if is_generator(type(value))}
 
 
 def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
-    """By their paths, the integers with "epoch" in their name, each as the dict that has it and its key.
+    """Finds a dataset's integer attributes with "epoch" in their name. Maps each path to its dict and key.
 
     Other numbers may describe what only this process has, such as the shard that is open.
     """
@@ -38,14 +38,17 @@ def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
 
 
 def counters_of(loader: object) -> dict[str, Any]:
-    """The states of its generators, and the numbers that have changed. The others may be settings of this process."""
+    """Returns a loader's RNG states and the numeric attributes that have changed.
+
+    Unchanged attributes are omitted because they may be settings specific to this process.
+    """
     numbers, first = _numbers_in(loader)
     changed = {path: value for path, (_, _, value) in numbers.items() if first.get(path) != value}
     return changed | {path: (state_of(generator),) for path, generator in generators_in(loader).items()}
 
 
 def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
-    """Takes over what `counters_of` has returned, perhaps in another process."""
+    """Restores a loader's counters and RNGs from the result of `counters_of`, possibly from another process."""
     numbers, first = _numbers_in(loader)
     for path, (attributes, name, value) in numbers.items():
         attributes[name] = saved.get(path, first.get(path, value))
@@ -58,12 +61,12 @@ def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
 
 
 def numbers_of(loader: object) -> dict[str, Any]:
-    """By their paths, all numbers in a loader and its parts."""
+    """Returns all numeric attributes of a loader and its nested objects, keyed by path."""
     return {path: value for path, (_, _, value) in _numbers_in(loader)[0].items()}
 
 
 def set_numbers(loader: object, values: Mapping[str, Any]) -> None:
-    """Changes some of those."""
+    """Sets numeric attributes of a loader. ``values`` is keyed by the paths that `numbers_of` returns."""
     for path, (attributes, name, value) in _numbers_in(loader)[0].items() if values else ():
         attributes[name] = values.get(path, value)
 
@@ -80,7 +83,7 @@ def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, An
 
 
 def _attributes_in(root: object) -> Iterator[tuple[str, Any, Any, Any]]:
-    """The path of each, the dict that has it, its name and its value. An item of a list has no name."""
+    """Yields the path, owning dict, name and value of each nested attribute. Container items have an empty name."""
     found: list[tuple[str, Any]] = [("", root)]
     seen = {id(root)}
     for path, thing in found:

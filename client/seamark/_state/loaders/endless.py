@@ -1,7 +1,8 @@
 """Loaders that keep one iterator for all epochs, over a sampler that repeats itself, as those of YOLO and timm do.
 
-A new pass can't lead back into their epoch. So a snapshot has the position of each such iterator, and a restore gives
-the loader a new one at that position. That takes the indices of at most two epochs, and loads no sample.
+Starting a new pass can't reproduce their current epoch. So a snapshot has the position of each such iterator, and a
+restore gives the loader a new iterator at that position. That takes the indices of at most two epochs, and loads no
+sample.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _passes: weakref.WeakSet[EndlessPass] = weakref.WeakSet()
 
 
 class EndlessPass(Pass):
-    """The one pass of such a loader. With ``start``, it begins at a saved position."""
+    """The single pass of a loader that keeps one iterator for all epochs. ``start`` is a position to resume at."""
 
     can_begin_again = False
 
@@ -35,7 +36,7 @@ class EndlessPass(Pass):
         super().__init__(loader, Workers(loader.num_workers), None)
         self._period, self._start, self._held = max(len(loader), 1), start, None
         self._epochs: dict[int, bytes] = dict(start["epochs"]) if start else {}
-        """By the number of its first batch, the state in which the sampler has begun each of the last epochs."""
+        """The sampler's state at the start of each recent epoch, keyed by the index of the epoch's first batch."""
         self._last: tuple[Any, int] | None = None
         """The last batch and its digest."""
         _passes.add(self)
@@ -69,14 +70,20 @@ class EndlessPass(Pass):
         return batch
 
     def packed(self) -> dict[str, Any]:
-        """A data set that mixes in earlier samples can't give a batch twice, so the unused one is saved."""
+        """Returns the pass as plain data, including the fetched but unused batch where possible.
+
+        A dataset that mixes in earlier samples can't produce that batch again.
+        """
         if self._last and not self._ahead and digest_of_batch(self._last[0]) == self._last[1]:
             with contextlib.suppress(NotCopied):
                 return super().packed() | {"batch": to_bytes(self._last[0])}
         return super().packed()
 
     def position(self) -> dict[str, Any] | None:
-        """Where its next batch begins, as plain data; None if it has given none, or its loader has dropped it."""
+        """Returns the position of the next batch as plain data.
+
+        Returns None before the first batch, or if the loader has dropped this iterator.
+        """
         if (loader := self._loader()) is None or not self.handed:
             return None
         names = (name for name, value in vars(loader).items() if data_loader.watcher_of(value) is self)
@@ -113,17 +120,20 @@ class EndlessPass(Pass):
 
 
 def positions() -> list[dict[str, Any]]:
-    """The value of ``Metadata.endless_passes``."""
+    """Returns the positions of all endless iterators, for ``Metadata.endless_passes``."""
     return [position for found in list(_passes) if (position := found.position())]
 
 
 def has_data_set_in_process() -> bool:
-    """Whether such a loader has no workers. No replay can fill the caches of its data set again."""
+    """Whether any endless loader runs without workers. A replay can't refill the caches of its dataset."""
     return any(not found.workers.count for found in _passes)
 
 
 def restore(saved: Sequence[Mapping[str, Any]]) -> None:
-    """Brings the loaders to these positions. Call it after the variables, because new workers copy the data set."""
+    """Restores endless loaders to their saved positions.
+
+    Call it after restoring the script's variables, because new workers copy the dataset.
+    """
     for position in saved:
         alike = [
             each for each in living_loaders() if data_loader.is_endless(each) and _name_of(each) == position["loader"]

@@ -1,10 +1,10 @@
-"""One pass over a DataLoader, and the way back into it that loads no earlier sample.
+"""Tracks passes over DataLoaders, and fast-forwards them without loading the skipped samples.
 
-The real loaders behind an iterable are found by one rule: they are those that run while a batch is taken from it.
+The DataLoaders underlying an iterable are identified as those that run while a batch is fetched from it.
 
-On the way back, a loader loads its first batch, and hands that one out again in place of the following ones. So each
-wrapper around it counts as it did before. Meanwhile the sampler's indices are dropped, and the workers get the
-generators that they had before the last batches, which are really loaded.
+To fast-forward, a loader loads its first batch and returns it repeatedly as a placeholder ("stand-in") for the
+following batches, so that every wrapper counts as it did before. Meanwhile the sampler's indices are discarded. The
+last batches are really loaded, after the workers have received the RNG state that they had before those batches.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ from seamark._torch import data_loader
 from seamark._worker.step_hooks import STEP_HOOKS
 
 FEWEST_SKIPPED = 4
-"""Fewer batches are loaded again. Their stand-ins would not show whether a wrapper keeps them."""
+"""The minimum number of batches to skip.
+
+Fewer are reloaded, since so few placeholders would not reveal whether a wrapper caches them.
+"""
 REMEMBERED = 8
-"""So many batches back reach the generators of a pass that no `Passes` has taken on yet."""
+"""The number of recent batches whose RNG states are kept for a pass that belongs to no `Passes` yet."""
 
 Saved = tuple[int, dict[int, dict[str, Any]]]
-"""How many passes have begun, and by their numbers those that still count."""
+"""The number of passes started, and the states of the passes still in use, keyed by pass number."""
 
 _thread = threading.local()
 # A worker is forked while a batch is taken.
@@ -51,7 +54,7 @@ def taking_passes() -> Passes | None:
 
 
 def kind_of_loader(loader: Any) -> str:
-    """A text that is equal for the same loader in another process."""
+    """Returns a description that identifies a loader across processes: dataset type and size, batch size, workers."""
     size = ""
     with contextlib.suppress(Exception):
         size = "" if isinstance(loader.dataset, IterableDataset) else str(len(loader.dataset))
@@ -59,17 +62,17 @@ def kind_of_loader(loader: Any) -> str:
 
 
 class Pass:
-    """The `data_loader.Watcher` of one pass. It does not keep the iterator alive.
+    """Tracks one pass over a DataLoader as its `data_loader.Watcher`, without keeping the iterator alive.
 
     Args:
-        loader: is about to begin the pass.
-        workers: those that it has, or is about to start.
-        running: the seed and the generators of persistent workers that have served an earlier pass.
+        loader: the DataLoader that is about to start the pass.
+        workers: the loader's workers, running or about to start.
+        running: the seed and RNG states of persistent workers that served an earlier pass.
 
     Attributes:
         handed: the number of batches that the iterator has returned.
-        first_real: on the way back to the present position, the batches from this one on have to be loaded.
-        busy_seconds: the time in which a worker has loaded batches, on average.
+        first_real: the first batch that must really be loaded when fast-forwarding to the current position.
+        busy_seconds: the average time per worker spent loading batches.
         last_seconds: the time that torch has taken for the last batch.
     """
 
@@ -88,28 +91,28 @@ class Pass:
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
         self._held = None if self.is_persistent else loader
-        """Until the first batch, for a script that keeps only the iterator."""
+        """Keeps the loader alive until the first batch, in case the script holds only the iterator."""
         self._in_this_process = Generators({} if workers.count else generators_in(loader.dataset))
         self._generators: dict[int, States] = dict(workers.latest)
-        """By worker, before the batch `first_real`."""
+        """Each worker's RNG states before batch `first_real`."""
         self._later: dict[int, tuple[int, States]] = {}
-        """By the number of a batch from there on: its worker, and the generators after it."""
+        """For each batch from `first_real` on, its worker and that worker's RNG states after loading it."""
         self._orders: dict[int, int] = {}
-        """By the same numbers, a digest of the indices."""
+        """For each batch from `first_real` on, a digest of its sample indices."""
         self._ahead = self._first_take = 0
         self._offset = 0
         """The number of the iterator's first batch."""
         self._saved: Mapping[str, Any] | None = None
         self._jump = self._gap = range(0)
-        """The batches that may be left out, and those that were."""
+        """The range of batches that may be skipped, and the range that actually was."""
 
     @property
     def is_in_snapshots(self) -> bool:
-        """Whether its position is saved without the variable that holds its iterator."""
+        """Whether snapshots contain this pass's position independently of the variable that holds its iterator."""
         return not self.can_begin_again or ((passes := self.owner()) is not None and passes.is_in_snapshots)
 
     def has_begun(self, iterator: Any) -> None:
-        """Call it when the loader has made the iterator."""
+        """Records the iterator's seed and the loader's counters. Call it once the iterator is created."""
         self.seed, self._numbers = data_loader.seed_of(iterator), numbers_of(self._loader())
 
     # --- in place of the iterator's methods ----------------------------------------------------------------
@@ -146,7 +149,10 @@ class Pass:
         return batch
 
     def _keep_early_settings(self) -> None:
-        """A callback may set up the data set for an epoch whose pass has begun already, as in Lightning."""
+        """Records, and on resume restores, loader changes made between creating the iterator and its first batch.
+
+        A callback may configure the dataset for an epoch whose pass has already started, as in Lightning.
+        """
         loader, before, self._numbers = self._loader(), self._numbers, {}
         begin = from_bytes(self._saved["begin"]) if self._saved else {}
         # A sampler shuffles at its first batch. By now, a restore may have given it a later epoch or RNG state.
@@ -188,7 +194,10 @@ class Pass:
     # --- the position --------------------------------------------------------------------------------------
 
     def length(self) -> int:
-        """The number of its batches; 0 for a sampler of the script, whose ``__len__`` may shuffle."""
+        """Returns the number of batches, or 0 if unknown.
+
+        A custom sampler's ``__len__`` is never called, because it may shuffle.
+        """
         parts = [loader := self._loader()]
         for part in parts:
             parts += [
@@ -203,7 +212,10 @@ class Pass:
         return self._issued - self.first_real
 
     def after_take(self, before: int) -> None:
-        """Call it when the iterable around the loader has given a batch. So many were handed out before."""
+        """Updates the prefetch estimate after the outer iterable yields a batch.
+
+        ``before`` is the value of ``handed`` before that fetch.
+        """
         if count := self.handed - before:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
             self._first_take = self._first_take or self.handed - self._offset
@@ -211,7 +223,7 @@ class Pass:
             self._forget_until(before - self._ahead)
 
     def is_used_up(self) -> bool:
-        """Call it at each take after the end of the pass. A wrapper still gives what it has loaded ahead."""
+        """Whether a wrapper has yielded all batches that it prefetched. Call it once per fetch after the pass ends."""
         self._ahead -= 1
         return self._ahead < 0
 
@@ -223,7 +235,7 @@ class Pass:
         self.first_real = max(self.first_real, first_real)
 
     def packed(self) -> dict[str, Any]:
-        """As plain data."""
+        """Returns the state of this pass as plain data."""
         self._packed_begin = self._packed_begin or to_bytes(self._begin)
         return {
             "begin": self._packed_begin,
@@ -236,7 +248,7 @@ class Pass:
     # --- the way back --------------------------------------------------------------------------------------
 
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
-        """Prepares it. Without a saved position, the pass had ended after so many batches."""
+        """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved = saved
         if skips and self.can_skip:
             # One batch is loaded first, for a stand-in.
@@ -252,7 +264,7 @@ class Pass:
             self._in_this_process.put_back(self._generators.get(0, {}))
 
     def arrive(self) -> bool:
-        """Ends the way back. Returns whether the sampler has given the indices of the first time."""
+        """Finishes fast-forwarding. Returns whether the sampler produced the same indices as originally."""
         orders, self._saved, self._jump = self._saved["orders"] if self._saved else {}, None, range(0)
         return all(self._orders.get(number, digest) == digest for number, digest in orders.items())
 
@@ -261,8 +273,8 @@ class Passes:
     """The passes that an iterable makes in one epoch, numbered in the order in which they begin.
 
     Attributes:
-        has_skipped: whether a batch was left out on the way back.
-        are_kept: whether a wrapper has kept the stand-ins for later.
+        has_skipped: whether fast-forwarding skipped a batch.
+        are_kept: whether a wrapper has cached the placeholder batches.
         is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
     """
 
@@ -279,12 +291,12 @@ class Passes:
 
     @property
     def are_skipping(self) -> bool:
-        """Whether it can come back to a position without loading what lies before."""
+        """Whether all open passes can be fast-forwarded without loading the earlier batches."""
         return bool(self._open) and all(found.can_skip for found in self)
 
     @contextlib.contextmanager
     def taking(self, *, is_one_batch: bool = True) -> Iterator[None]:
-        """Around the code that takes from the iterable."""
+        """Context manager for fetching from the iterable. DataLoader passes that run inside it are tracked here."""
         before = {number: found.handed for number, (found, _) in self._open.items()}
         outer, _thread.passes = taking_passes(), self
         try:
@@ -299,12 +311,15 @@ class Passes:
                 found.after_take(before.get(number, 0))
 
     def only_pass_of(self, batches: object) -> Pass | None:
-        """The pass of a DataLoader with torch's samplers, if this iterator is that loader's own, or only counts it."""
+        """Returns the pass whose iterator is ``batches``, directly or through ``enumerate``.
+
+        Returns None if there is no such pass, or if its length is unknown, as with a custom sampler.
+        """
         iterator = batches.__reduce__()[1][0] if type(batches) is enumerate else batches
         return next((found for found, own in self._open.values() if own() is iterator and found.length()), None)
 
     def take_from(self, batches: Iterator[Any], only: Pass) -> Any:
-        """Takes a batch as inside of `taking`, with less work, from an iterator whose `only_pass_of` is known."""
+        """Fetches a batch with less overhead than `taking`. ``only`` is the result of `only_pass_of`."""
         outer, _thread.passes = taking_passes(), self
         try:
             batch = next(batches)
@@ -319,17 +334,17 @@ class Passes:
         self.add(found, iterator)
 
     def prepare(self, found: Pass, sized: Any) -> None:
-        """The first half of that, which has to precede the first indices."""
+        """Takes ownership of a pass and sets up its fast-forwarding. Call it before the first indices are drawn."""
         found.owner = weakref.ref(self)
         self._prepare(self._count, found, sized)
 
     def add(self, found: Pass, iterator: Any) -> None:
-        """The second half."""
+        """Registers a pass and its iterator under the next pass number. Call it after `prepare`."""
         self._open[self._count] = found, weakref.ref(iterator)
         self._count += 1
 
     def packed(self) -> Saved | None:
-        """As plain data; None if the iterable has no DataLoader."""
+        """Returns the open passes as plain data, or None if the iterable has not used a DataLoader."""
         return (
             (self._count, {number: found.packed() for number, (found, _) in self._open.items()})
             if self._count
@@ -339,7 +354,10 @@ class Passes:
     # --- the way back --------------------------------------------------------------------------------------
 
     def go_back_to(self, saved: Saved | None, *, skips: bool) -> None:
-        """From now on, the passes begin as they did the first time. If they skip, their batches are not all real."""
+        """Starts a replay in which passes begin as they did originally.
+
+        With ``skips``, placeholders replace some of the batches.
+        """
         self._saved, self._skips, self.has_skipped = saved or (0, {}), skips, False
         for number, (found, iterator) in self._open.items():
             self._prepare(number, found, iterator())
@@ -354,7 +372,7 @@ class Passes:
         return self._saved[1].get(self._count)
 
     def in_place_of_pass(self, loader: Any) -> Iterator[Any] | None:
-        """Stand-ins for a whole pass that had ended before the position; None if the pass has to begin."""
+        """Returns placeholder batches for a pass that ended before the target position, or None if it must run."""
         kind = kind_of_loader(loader)
         if self._count >= self._saved[0] or self.next_saved or kind not in self._stand_ins or not _length(loader):
             return None
@@ -362,7 +380,7 @@ class Passes:
         return map(self.stand_in, itertools.repeat(kind, _length(loader)))
 
     def offer_stand_in(self, kind: str, batch: Any) -> None:
-        """Keeps the first batch of a loader."""
+        """Caches ``batch`` as the placeholder for this ``kind`` of loader, unless it already has a placeholder."""
         self._stand_ins.setdefault(kind, batch)
 
     def stand_in(self, kind: str) -> Any:
@@ -372,7 +390,7 @@ class Passes:
         return self._stand_ins[kind]
 
     def arrive(self) -> bool:
-        """Ends the way back. Returns False if the indices differ, or a wrapper has kept the stand-ins for later."""
+        """Finishes fast-forwarding. Returns False if the indices differ or a wrapper has cached the placeholders."""
         uses = ((kind, count) for kind, count in self._uses.items() if count >= FEWEST_SKIPPED)
         # The dict and the argument refer to a stand-in too.
         self.are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)

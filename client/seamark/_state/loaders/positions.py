@@ -29,16 +29,19 @@ log = logging.getLogger("seamark.live")
 
 
 Saved = tuple[int, list[list[tuple[Any, ...]]]]
-"""A step, and the positions of each rank at its begin, one for each loader. A checkpoint holds no named tuples."""
+"""A step, and each rank's loader positions at its start.
+
+The tuples are plain because checkpoints hold no named tuples.
+"""
 
 
 class Division(NamedTuple):
-    """How the ranks divide the samples of a loader.
+    """How a loader's samples are sharded across ranks.
 
     Attributes:
-        ranks: their number.
-        samples: in one batch of each rank together; ``ranks`` if the loader has no ``batch_size``.
-        in_turns: they take turns in one order of the samples, which does not depend on their number.
+        ranks: the number of ranks.
+        samples: the global batch size; ``ranks`` if the loader has no ``batch_size``.
+        in_turns: whether the ranks take samples round-robin from one order that is independent of the world size.
     """
 
     ranks: int
@@ -58,11 +61,11 @@ class Division(NamedTuple):
 
 
 class Positions:
-    """This rank's position in each of its loaders, at the begin of the latest steps.
+    """This rank's position in each of its loaders, at the start of the latest steps.
 
     Args:
-        memory: the training's part of the host's memory; None if there is none.
-        before: the positions that this process had before the fault, if it has lived through it.
+        memory: the run's area in host memory; None if there is none.
+        before: the positions that this process had before the fault, if it survived.
     """
 
     def __init__(self, memory: HostMemory | None, before: Positions | None) -> None:
@@ -74,7 +77,7 @@ class Positions:
         """The positions of all ranks at the last saved state."""
 
     def open(self, loader: Iterable[Batch], step: int, seed: int | None) -> Batches[Batch]:
-        """The batches of a loader from this step on. All ranks call this together."""
+        """Returns an iterator over ``loader``, positioned at the start of ``step``. Must be called on all ranks."""
         number = len(self._loaders)
         if number and seed is not None:
             # Otherwise two loaders of equal length would shuffle alike.
@@ -90,7 +93,10 @@ class Positions:
         return batches
 
     def _find(self, step: int, number: int, division: Division) -> tuple[Position, int]:
-        """This rank's latest position in a loader, and the batches that it has taken since. All ranks call this."""
+        """Returns this rank's last known position in a loader, and the number of batches consumed since.
+
+        Must be called on all ranks.
+        """
         own = self._at(step, number)
         saved_at = self.saved[0] if self.saved and self.saved[0] <= step else -1
         # With many ranks, their whole positions are megabytes.
@@ -112,12 +118,15 @@ class Positions:
         others = [position for position in told if position]
         if not others:
             if step and not saved:
-                tell_user(f"the state of step {step} has no position in a loader of live.data(): it begins anew")
+                tell_user(
+                    f"the state of step {step} has no position in a loader of live.data(): that loader starts from "
+                    "the beginning"
+                )
             return older, 0
         if any(len({position.total for position in some}) > 1 for some in (others, saved)):
             tell_user(
                 "a rank has lost its position in live.data(), and the ranks take different numbers of batches: it "
-                "continues as the fastest one, and may leave out samples"
+                "continues at the position of the rank that is furthest ahead, and may leave out samples"
             )
         ahead: Position = max(others, key=lambda position: position.total)
         if Division(*older.division) == Division(*ahead.division) == division:
@@ -125,11 +134,11 @@ class Positions:
         return ahead._replace(generator=None), 0
 
     def close(self) -> None:
-        """Lets go of the loaders, so that their worker processes end. The positions stay."""
+        """Releases the loaders so that their worker processes exit. The positions are kept."""
         self._loaders.clear()
 
     def keep(self, step: int) -> None:
-        """Keeps the positions at which this step begins, and those of the step before."""
+        """Records the loader positions at the start of ``step``, and retains the previous step's positions."""
         if not self._loaders:
             return
         self._known = {begin: positions for begin, positions in self._known.items() if begin == step - 1}
@@ -148,15 +157,15 @@ class Positions:
         return self.saved
 
     def packed(self, step: int) -> list[tuple[Any, ...]]:
-        """This rank's positions at the begin of a step."""
+        """Returns this rank's loader positions at the start of ``step`` as plain tuples."""
         return [tuple(position) for position in self._known.get(step, ())]
 
     def go_back(self, step: int, packed: list[tuple[Any, ...]]) -> None:
-        """Takes over this rank's positions at the begin of a step, as `packed` has returned them."""
+        """Loads this rank's positions at the start of ``step`` from the result of `packed`."""
         self._known = {step: [Position(*position) for position in packed]}
 
     def _share_saved(self, source: int) -> None:
-        """Gives all ranks the saved positions that one rank has."""
+        """Broadcasts the checkpointed positions from rank ``source``."""
         box = [self.saved if self._rank == source else None]
         dist.broadcast_object_list(box, source, group=host_group())
         self.saved = box[0]
@@ -171,7 +180,10 @@ class Positions:
 
 
 class KeptWorkers:
-    """The persistent workers of this rank's other loaders, at the begin of the latest steps. Arguments as above."""
+    """The state of this rank's persistent DataLoader workers at the start of the latest steps.
+
+    Covers the loaders outside of ``live.data()``. Takes the same kind of arguments as `Positions`.
+    """
 
     def __init__(self, memory: HostMemory | None, before: KeptWorkers | None) -> None:
         watch_loaders()
@@ -180,14 +192,14 @@ class KeptWorkers:
         self._since: dict[int, list[tuple[Any, ...]]] = (
             before._since if before else pickle.loads(header) if header else {}
         )
-        """By the step from which on they are so."""
+        """Worker states, keyed by the first step to which they apply."""
 
     def at(self, step: int) -> list[tuple[Any, ...]] | None:
-        """None if this host does not know them."""
+        """Returns the worker states at the start of ``step``, or None if this host has no record."""
         return self._since.get(max((first for first in self._since if first <= step), default=-1))
 
     def keep(self, step: int, saved: list[tuple[Any, ...]] | None = None) -> None:
-        """Notes that this step begins with the present workers, or with saved ones."""
+        """Records the worker states for the start of ``step``: ``saved`` if given, otherwise the current states."""
         if (now := running_workers() if saved is None else saved) != self.at(step):
             before = self.at(step - 1)
             self._since = ({} if before is None else {step - 1: before}) | {step: now}
@@ -196,7 +208,7 @@ class KeptWorkers:
                     self._area.write_header(pickle.dumps(self._since))
 
     def go_back(self, step: int) -> None:
-        """Has the loaders go on with those of a step. All ranks call this together."""
+        """Makes the loaders resume with the worker states recorded for ``step``. Must be called on all ranks."""
         own = self.at(step)
         if not on_all_ranks(own is not None):
             # Those of another rank at least draw no number when they start.
@@ -207,7 +219,7 @@ class KeptWorkers:
 
 
 def _counts(position: Position) -> Position:
-    """A position without what is true only for its own rank's batches."""
+    """Returns ``position`` without the fields that are specific to its rank's batches."""
     return position._replace(states={}, digests={}, draws={}, counters=None, passes=None)
 
 
@@ -217,7 +229,10 @@ def _batch_size(loader: object) -> int | None:
 
 
 def fitted(position: Position, loader: Any, now: Division, call: str = "live.data()") -> Position:
-    """The position after as many samples as before, if the ranks divide them in another way now. Says what differs."""
+    """Adapts a position to a changed data sharding, keeping the number of consumed samples where possible.
+
+    Warns about repeated or skipped samples.
+    """
     before = Division(*position.division or now)
     position = position._replace(division=tuple(now))
     if before == now or not position.taken:

@@ -1,7 +1,8 @@
-"""All DataLoaders of the process, also those for evaluation.
+"""Tracks the persistent workers of all DataLoaders in the process, including evaluation loaders.
 
-Persistent workers draw a random number when they start, and never again. And their own generators run on from pass to
-pass. So a snapshot has the workers that were running, and a new process starts them in that state at their next pass.
+Persistent workers draw a random number when they start, and never again. Their own RNG state carries over from pass to
+pass. So a snapshot records the workers that were running, and a new process starts them in that state at their next
+pass.
 """
 
 from __future__ import annotations
@@ -40,16 +41,16 @@ class _Known:
     def __init__(self, loader: Any) -> None:
         self.loader, self.name = weakref.ref(loader), _name_of(loader)
         self.counted: tuple[int, int] = 0, 0
-        """The id of its pass, and the batches of that, at the last snapshot."""
+        """The id of the loader's pass and the number of batches that it had yielded, at the last snapshot."""
         self.is_stale = False
-        """Whether a state was loaded since its last batch, so that its workers are not those of the training."""
+        """Whether a state was restored since the loader's last batch, so that its workers are out of date."""
 
     def progress(self) -> tuple[int, int]:
         found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
         return id(found), found.handed if found else 0
 
     def has_owner(self) -> bool:
-        """Whether the position of a loop has its present pass."""
+        """Whether the loader's current pass is already saved as part of a loop's position."""
         found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
         return found is not None and (passes := found.owner()) is not None and passes.is_in_snapshots
 
@@ -61,7 +62,7 @@ _unclaimed: list[tuple[SavedWorkers, list[weakref.ref[Any]]]] = []
 
 @functools.cache
 def watch_loaders() -> None:
-    """From now on, each pass over a DataLoader has a `Pass`."""
+    """Patches DataLoader so that a `Pass` tracks every later pass."""
     data_loader.watch_loaders(_begin_pass, _name_other_kind)
     for loader in living_loaders():
         if data_loader.persistent_iterator(loader) is not None and type(loader).__iter__ is DataLoader.__iter__:
@@ -69,7 +70,7 @@ def watch_loaders() -> None:
 
 
 def running_workers() -> list[tuple[Any, ...]]:
-    """The value of ``Metadata.workers``."""
+    """Returns the states of persistent workers that no loop position covers, for ``Metadata.workers``."""
     found = []
     for known in list(_known.values()):
         before, known.counted = known.counted, known.progress()
@@ -90,7 +91,10 @@ def running_workers() -> list[tuple[Any, ...]]:
 
 
 def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
-    """Takes that value over. It is None in the states of earlier releases."""
+    """Registers the worker states from ``Metadata.workers``, to be restored at each loader's next pass.
+
+    ``saved`` is None in states written by earlier releases.
+    """
     if saved is None:
         return
     living = [(_name_of(loader), loader) for loader in (living_loaders() if saved else ()) if loader.persistent_workers]
@@ -133,7 +137,7 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
 
 
 def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
-    """After a state was loaded, replaces the loader's workers by those that it had, if any."""
+    """After a restore, restarts the loader's persistent workers with their saved state, if there is any."""
     is_new, known = id(loader) not in _known, _know(loader)
     if not (begin or known.is_stale or is_new):
         return
@@ -178,6 +182,6 @@ def _name_of(loader: Any) -> tuple[str, int]:
 def _name_other_kind(dataset: object) -> None:
     if taking_passes() is None:
         tell_user(
-            f"the loader of {type(dataset).__name__} is not torch's own, so no snapshot has its persistent workers, "
-            "and a fault may change the result: set persistent_workers=False for it"
+            f"the loader of {type(dataset).__name__} is not torch's own, so no snapshot contains the state of its "
+            "persistent workers, and a fault may change the result: set persistent_workers=False for it"
         )

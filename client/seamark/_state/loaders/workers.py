@@ -1,4 +1,4 @@
-"""The generators in the workers of a loader. Each worker hands them back with each batch, and can be told new ones."""
+"""Captures and restores the RNG state of DataLoader workers, which report it with each batch."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ States = dict[str, Any]
 
 
 class Generators:
-    """Some generators, from the moment on at which this object is made."""
+    """Tracks how a set of RNGs has changed since this object was created."""
 
     def __init__(self, generators: Mapping[str, Any]) -> None:
         self._generators = generators
         self._first = {name: state_of(generator) for name, generator in generators.items()}
 
     def states(self) -> States:
-        """Their present states."""
+        """Returns the current states of the RNGs that have changed."""
         if not self._generators:
             return {}
         now = ((name, state_of(generator)) for name, generator in self._generators.items())
         return {name: state for name, state in now if state != self._first[name]}
 
     def put_back(self, states: States) -> None:
-        """Takes over the states of generators that began in the same way."""
+        """Loads ``states`` from identically initialized RNGs. RNGs without an entry return to their initial state."""
         for name, generator in self._generators.items():
             set_state(generator, states.get(name, self._first[name]))
 
 
 class WorkerState(Generators):
-    """A worker's generators, and the epochs that its own copy of a stream has counted, as a WebDataset does."""
+    """A worker's RNGs, and the epoch counters in its copy of an IterableDataset, such as a WebDataset."""
 
     def __init__(self, dataset: object) -> None:
         super().__init__(global_generators() | generators_in(dataset))
@@ -57,14 +57,14 @@ class WorkerState(Generators):
 
 
 class LoadedBatch(NamedTuple):
-    """What a worker sends in place of a batch. torch's thread for ``pin_memory`` finds the batch in it."""
+    """A batch together with its worker's report. torch's ``pin_memory`` thread still finds the batch inside."""
 
     batch: Any
     report: WorkerReport
 
 
 class WorkerReport:
-    """The generators of a worker after a batch or at the end of its stream, and the seconds that the batch took."""
+    """A worker's RNG states after a batch or at the end of its stream, and the batch's loading time."""
 
     def __init__(self, seconds: float, *, has_ended: bool = False) -> None:
         assert _own is not None
@@ -73,10 +73,10 @@ class WorkerReport:
 
 
 class Workers:
-    """What the main process knows of the workers of one iterator. Persistent ones serve several passes.
+    """The main process's record of one iterator's workers. Persistent workers serve several passes.
 
     Attributes:
-        latest: by worker, its generators after the last answer that has arrived.
+        latest: each worker's RNG states as of its most recent result.
     """
 
     def __init__(self, count: int) -> None:
@@ -84,12 +84,12 @@ class Workers:
         self.latest: dict[int, States] = {}
         self._ended: set[int] = set()
         self._outdated: set[int] = set()
-        """The orders that were under way when the workers were told other generators."""
+        """The indices of the tasks that were in flight when the workers were sent new RNG states."""
         self._arrived: deque[tuple[Any, Any]] = deque()
         self._is_reporting = False
 
     def ask_for_reports(self, iterator: Any) -> None:
-        """Call it before their first order."""
+        """Makes the workers attach a `WorkerReport` to each batch. Call it before their first task is queued."""
         if self.count and not self._is_reporting:
             self._is_reporting = True
             data_loader.end_promptly(iterator)
@@ -97,13 +97,13 @@ class Workers:
                 data_loader.send(iterator, number, _Message(None))
 
     def tell(self, iterator: Any, states: Mapping[int, States]) -> None:
-        """Sets their generators, when they have done the orders that they have."""
+        """Sends RNG states to the workers, which apply them after finishing their queued tasks."""
         self.latest, self._outdated = dict(states), set(data_loader.unanswered(iterator) if self.count else ())
         for number in range(self.count):
             data_loader.send(iterator, number, _Message(states.get(number, {})))
 
     def receive(self, iterator: Any, original: Callable[[Any], Any]) -> tuple[Any, Any, WorkerReport | None]:
-        """The number of an order, what torch expects as the answer to it, and the worker's report."""
+        """Receives a worker's result. Returns the task index, the data that torch expects, and the report."""
         order, answer = self._arrived.popleft() if self._arrived else self._noted(*original(iterator))
         if not isinstance(answer, LoadedBatch):
             return order, answer, None
@@ -111,7 +111,7 @@ class Workers:
         return order, data_loader.end_of_stream(report.worker) if report.has_ended else answer.batch, report
 
     def settle(self, iterator: Any) -> None:
-        """Waits for the batches that are loaded ahead, after which `latest` is what the next pass begins with."""
+        """Waits for all prefetched batches, so that `latest` holds the RNG states that start the next pass."""
         waiting = data_loader.unanswered(iterator)
         while any(
             waiting[order] not in self._ended for order in waiting.keys() - {order for order, _ in self._arrived}

@@ -1,7 +1,7 @@
-"""What the variables lead to when a loop begins, and which of these objects have other contents since.
+"""Records the objects reachable from the variables when a loop starts, and detects later changes to them.
 
-Each object has a *path*: the name of a scope, and then the part and the key of each step. It leads to the same object
-in the baseline of another process.
+Each object has a *path*: a scope name, followed by the part and key of each reference. The same path identifies the
+corresponding object in another process's baseline.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ LONG = 256
 MOST_TENSORS = 4_000
 MOST_OBJECTS = 50_000
 MOST_IN_LIBRARY = 500
-"""So many are opened below an object of a library. What lies deeper is that library's own business."""
+"""The maximum number of objects inspected below a library object. Anything beyond is treated as library internals."""
 DEEPEST = 20
-"""Steps from a variable. Those into a layer of a model don't count."""
+"""The maximum number of references followed from a variable, not counting references to submodules."""
 
 Path = tuple[Any, ...]
 MISSING: Any = object()
@@ -48,8 +48,8 @@ class Node:
 
     Attributes:
         get: returns the object; None if the script has freed it.
-        holders: by part.
-        is_data_set: whether it is one, or is reached through one.
+        holders: the object's `Contents`, keyed by part.
+        is_data_set: whether the object is a Dataset or is reached through a Dataset.
         room: below an object of a library, a list with the number of objects that may still be opened there.
     """
 
@@ -67,7 +67,7 @@ class Node:
 
     @property
     def path(self) -> Path:
-        """One of the shortest."""
+        """A shortest path from a scope to this object."""
         self._path = self._path or (*(self.parent.path if self.parent else ()), *self._step)
         return self._path
 
@@ -89,7 +89,7 @@ class Contents:
         self.ids: list[int] = []
 
     def first_value(self, key: Any) -> Any:
-        """`MISSING` if it had none, or the script has freed it."""
+        """Returns the baseline value of ``key``, or `MISSING` if there was none or the script has freed it."""
         value = self.first.get(key, MISSING)
         if type(value) is not Node:
             return value
@@ -125,7 +125,7 @@ class Baseline:
     Args:
         scopes: has the variables of the script.
         objects: further roots, by name.
-        is_closed: whether an object is kept in another way, or is none of the snapshot's business.
+        is_closed: returns whether to skip an object, because it is saved elsewhere or does not belong in a snapshot.
         wrappers: the ids of modules of which only the layers count.
 
     Attributes:
@@ -156,28 +156,28 @@ class Baseline:
         self._list_quiet_members()
 
     def __del__(self) -> None:
-        """The nodes refer to each other, and would keep the script's models until Python's collector runs."""
+        """Breaks the nodes' reference cycles, which would keep the models alive until the next garbage collection."""
         for node in (*self.nodes.values(), *(root.node for root in self.roots.values())):
             node.holders.clear()
 
     def variables(self, *, also_unused: bool = False) -> dict[str, Variables]:
-        """The present roots, by scope."""
+        """Returns the current variables and extra root objects, keyed by scope."""
         return {"objects": dict(self.objects)} | self.scopes.read(also_unused=also_unused)
 
     def node_of(self, thing: object) -> Node | None:
-        """None if it is a new object."""
+        """Returns the node of ``thing``, or None if it is not in the baseline."""
         node = self.nodes.get(id(thing))
         return node if node is not None and node.get() is thing else None
 
     def twin_of(self, thing: object) -> Node | None:
-        """An object that has the very same dict of attributes, as all instances of Accelerate's states do."""
+        """Returns the node of an object that shares its ``__dict__`` with ``thing``, as Accelerate's states do."""
         node = self._by_attributes.get(id(attributes := kinds.attributes_of(thing)))
         return (
             node if node and type(node.get()) is type(thing) and kinds.attributes_of(node.get()) is attributes else None
         )
 
     def things(self, kind: Any) -> Iterator[tuple[Node, Any]]:
-        """The objects of a class, the nearest first."""
+        """Yields the node and object of each instance of ``kind``, nearest to the variables first."""
         return ((node, thing) for node in self.nodes.values() if issubclass(type(thing := node.get()), kind))
 
     def holders(self) -> list[Contents]:
@@ -223,7 +223,7 @@ class Baseline:
         return has_new
 
     def _reach(self, thing: Any, parent: Node, step: Path) -> Any:
-        """What stands for a value in ``Contents.first``."""
+        """Returns the entry for ``thing`` in ``Contents.first``: a scalar itself, otherwise a new or known node."""
         if type(thing) in SCALARS:
             return thing
         if (node := self.node_of(thing)) is None:
@@ -279,13 +279,16 @@ class Baseline:
             self._reach_classes(kind)
 
     def _reach_classes(self, kind: type) -> None:
-        """Their attributes may count, and their methods may use global variables."""
+        """Adds ``kind`` and its bases as roots if they are user classes.
+
+        Their attributes may hold state, and their methods may use global variables.
+        """
         for base in kind.__mro__ if id(kind) not in self.nodes else ():
             if is_users_class(base):
                 self._add_roots({"classes": {f"{base.__module__}.{base.__qualname__}": base}})
 
     def ignored_keys(self, thing: Any) -> Collection[str]:
-        """The attributes of an object that are torch's or Python's own business."""
+        """Returns the attributes of ``thing`` that are torch or Python internals, and are not tracked."""
         kind, names = type(thing), kinds.attributes_of(thing)
         if issubclass(kind, type):
             return {name for name in names if type(names[name]) is not types.FunctionType and _is_special(name)}
@@ -299,7 +302,7 @@ class Baseline:
     # --- the changes ---------------------------------------------------------------------------------------
 
     def leave_out(self, ids: Collection[int]) -> None:
-        """From now on, no change in these objects counts."""
+        """Stops tracking changes in the objects with these ids."""
         self.watches.drop(ids)
         self._quiet, self._busy = (
             [h for h in found if id(h.node.get()) not in ids] for found in (self._quiet, self._busy)
@@ -307,7 +310,7 @@ class Baseline:
         self._list_quiet_members()
 
     def leave_out_contents(self, things: Iterable[Any]) -> None:
-        """From now on, no change counts in the objects that the walk has reached through these."""
+        """Stops tracking changes in ``things`` and in all objects that were reached through them."""
         inside = set(filter(None, map(self.node_of, things)))
         for node in self.nodes.values():
             if node.parent in inside:
@@ -315,7 +318,7 @@ class Baseline:
         self.leave_out({key for key, node in self.nodes.items() if node in inside})
 
     def leave_out_attribute(self, things: Iterable[Any], name: str) -> None:
-        """From now on, no change counts in one attribute of these objects."""
+        """Stops tracking the attribute ``name`` of the given objects."""
         merged: dict[int, Collection[Any]] = {}
         for node in filter(None, map(self.node_of, things)):
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
@@ -323,7 +326,11 @@ class Baseline:
 
     @never_compiled
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
-        """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
+        """Prepares to detect the scalars that a signal handler sets.
+
+        Call the returned function after the handler: it makes those scalars baseline values. See
+        ``script_handlers.FlagWatcher``.
+        """
         # The signal may have interrupted a read of the frames, so local variables are read through the closure.
         closure = getattr(handler, "__closure__", None)
         cells = dict(zip(handler.__code__.co_freevars, closure, strict=True)) if closure else {}
@@ -357,12 +364,12 @@ class Baseline:
         return after
 
     def forget(self, number: int) -> None:
-        """From now on, the object with this id counts as one that the loop has made."""
+        """Removes the object with id ``number`` from the baseline, so that it counts as created by the loop."""
         self.nodes.pop(number).get = lambda: None
         self._has_freed.append(number)
 
     def keep_an_eye_on(self, holder: Contents) -> None:
-        """Has it compared by itself from now on."""
+        """Marks ``holder`` as possibly changed, so that it is compared individually from now on."""
         if holder in self._quiet:
             self._quiet.remove(holder)
             self._busy.append(holder)
@@ -386,7 +393,10 @@ class Baseline:
         self._ids = list(map(len, ids)), list(itertools.chain.from_iterable(ids))
 
     def _present_ids(self) -> tuple[list[int], list[int]]:
-        """No Python runs for an object, so that a model with a thousand layers takes about a millisecond."""
+        """Returns the current lengths and member ids of the unchanged containers.
+
+        No Python code runs per object, so a model with a thousand layers takes about a millisecond.
+        """
         return list(map(len, self._members)), list(map(id, itertools.chain.from_iterable(self._members)))  # type: ignore[arg-type]
 
 

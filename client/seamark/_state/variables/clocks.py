@@ -19,7 +19,10 @@ from seamark._state.variables.baseline import Baseline, Contents
 CLOCKS = (time.time, time.monotonic)
 """On Linux, ``perf_counter`` is the monotonic clock."""
 OF_A_TIME = re.compile(r"time|clock|(^|_)(t\d?|tic|start|started|begin|began|since|now)$", re.IGNORECASE)
-"""Soon after a boot, the monotonic clock is as small as a loss. So the name has to fit too."""
+"""Matches variable names that suggest a timestamp.
+
+The value alone is not enough: soon after boot, the monotonic clock is as small as a loss.
+"""
 MOST_READINGS = 64
 
 
@@ -30,7 +33,7 @@ class ClockReadings:
         self._baseline, self._readings = baseline, list(_readings_in(baseline))[:MOST_READINGS]
 
     def packed(self) -> list[tuple[Any, ...]]:
-        """The path, the first value and the present age of each."""
+        """Returns the path, initial value and current age of each clock reading."""
         scopes, found = self._baseline.variables() if self._readings else {}, []
         for holder, key, first, clock in self._readings:
             node = holder.node
@@ -40,7 +43,10 @@ class ClockReadings:
         return found
 
     def load(self, packed: Sequence[tuple[Any, ...]]) -> None:
-        """Takes over the ages. A number that both set-ups have computed alike is no reading, and stays."""
+        """Restores the age of each clock reading.
+
+        A value that was identical in both processes' setup is not a clock reading, and is left unchanged.
+        """
         saved = {path: (first, age) for path, first, age in packed}
         for holder, key, own, clock in self._readings:
             first, age = saved.get((*holder.node.path, key), (own, 0.0))

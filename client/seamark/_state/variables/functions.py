@@ -21,7 +21,7 @@ from seamark._base.user_code import codes_in, is_training_file
 from seamark._state.variables.kinds import SCALARS, find_loaded
 
 LIBRARIES = ("torch.optim.lr_scheduler", "torch.optim.swa_utils", "transformers.optimization")
-"""The functions of these modules only compute learning rates and averages."""
+"""Library modules whose functions may be restored, because they only compute learning rates and averages."""
 
 CodeName = tuple[str, str, int]
 """A module, a qualified name, and a checksum that tells lambdas apart. It is a stored format."""
@@ -30,7 +30,7 @@ _FILE_OF_NO_GRAD = torch.no_grad()(lambda: None).__code__.co_filename
 
 
 def is_restorable(thing: object) -> bool:
-    """Whether it is a function that a saved state may name."""
+    """Whether ``thing`` is a function that a saved state may name."""
     if type(thing) is not FunctionType:
         return False
     # The wrapper that an LR scheduler puts around ``optimizer.step`` has a weak reference, and only sets a flag.
@@ -39,7 +39,7 @@ def is_restorable(thing: object) -> bool:
 
 
 def inside_no_grad(thing: Any) -> FunctionType | None:
-    """The restorable function that this one wraps by ``@torch.no_grad()``, if there is one."""
+    """Returns the restorable function that ``thing`` wraps with ``@torch.no_grad()``, or None."""
     if type(thing) is not FunctionType or thing.__code__.co_filename != _FILE_OF_NO_GRAD:
         return None
     contexts = (getattr(cell.cell_contents, "__self__", None) for cell in thing.__closure__ or ())

@@ -1,4 +1,4 @@
-"""Sorts the objects of a script by what a snapshot can do with them, and reads and writes their contents.
+"""Classifies the objects of a script by what a snapshot can do with them, and reads and writes their contents.
 
 Nothing here runs code of the objects: a lazy mapping may import a whole library when it is asked for its items.
 """
@@ -38,7 +38,7 @@ SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class Kind(enum.Enum):
-    """What an object is to a snapshot."""
+    """The category that determines how a snapshot treats an object."""
 
     ATOM = enum.auto()
     """A value that never changes, such as a path."""
@@ -47,9 +47,9 @@ class Kind(enum.Enum):
     OPEN = enum.auto()
     """An object that contains other objects, in the parts listed by `parts_of`."""
     ITERATOR = enum.auto()
-    """Only taking its items again can bring it to a position."""
+    """An iterator, whose position can only be restored by consuming its items again."""
     OF_PROCESS = enum.auto()
-    """A file, a thread, a progress bar: each process has its own, and nothing is lost with it."""
+    """A process-local resource, such as a file, thread or progress bar, which need not be saved."""
     CLOSED = enum.auto()
     """An opaque object, whose state cannot be read."""
 
@@ -73,7 +73,7 @@ ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "numpy": (np.generic, lambda atom: (atom.dtype.str, atom.tobytes()), lambda plain: _numpy_scalar(*plain)),
     "numpy dtype": (np.dtype, lambda atom: atom.str, np.dtype),
 }
-"""By the name that snapshots have: the class, and the functions to plain data and back."""
+"""Immutable value types, keyed by their stored name: the class, and its converters to and from plain data."""
 
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 NAMESPACES = (argparse.Namespace, types.SimpleNamespace, UserDict, UserList)
@@ -90,7 +90,7 @@ CHANNELS = {
     "queue.Queue",
     "socket.socket",
 }
-"""Classes that bring data from another thread or process. They stand by name, so that nothing is imported for them."""
+"""Classes that deliver data from another thread or process, listed by name to avoid importing them."""
 LEADING_ON: dict[type, tuple[str, ...]] = {
     types.FunctionType: ("__closure__", "__defaults__", "__kwdefaults__"),
     types.MethodType: ("__self__", "__func__"),
@@ -106,7 +106,7 @@ T = TypeVar("T")
 
 
 def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
-    """``functools.cache``, whose annotation takes no class for hashable."""
+    """Applies ``functools.cache``, whose type annotations do not accept classes as hashable."""
     return functools.cache(function)
 
 
@@ -161,7 +161,7 @@ def _kind_of_class(kind: type) -> Kind | None:
 
 
 def sort_again() -> None:
-    """Call it when other packages count as the script's code."""
+    """Clears the cached classification. Call it when the set of packages that count as user code changes."""
     _kind_of_class.cache_clear()  # type: ignore[attr-defined]
 
 
@@ -181,13 +181,13 @@ def is_compiled(thing: Any) -> bool:
 
 
 def _is_layer_or_sampler(kind: type) -> bool:
-    """FSDP1 and TorchScript keep their tensors in ways of their own. Other modules of these packages are plain."""
+    """Whether ``kind`` is a sampler or a plain module. FSDP1 and TorchScript modules store tensors differently."""
     is_special = issubclass(kind, torch.jit.ScriptModule) or kind.__name__ == "FullyShardedDataParallel"
     return issubclass(kind, nn.Module | Sampler) and not is_special
 
 
 def is_input(thing: Any) -> bool:
-    """Whether a loop may take data from it, although no snapshot has its state: a queue, a pipe, a file to read."""
+    """Whether ``thing`` is a data source that snapshots can't capture, such as a queue, pipe or input file."""
     kind = type(thing)
     if _is_standard(kind) and issubclass(kind, io.IOBase):
         try:
@@ -217,7 +217,7 @@ def _names_of_bases(kind: type) -> set[str]:
 
 @_by_class
 def parts_of(kind: type) -> tuple[str, ...]:
-    """The ways in which an open object of this class holds others."""
+    """Returns the parts in which instances of ``kind`` hold objects: items, sequence, attributes or slots."""
     if issubclass(kind, type):
         return (ATTRIBUTES,)
     has = {
@@ -239,7 +239,7 @@ def _slots_of(kind: type) -> tuple[str, ...]:
 
 
 def can_change(kind: type, part: str) -> bool:
-    """Whether this part of an object can get other contents."""
+    """Whether the given part of a ``kind`` instance is mutable."""
     return not {SEQUENCE: issubclass(kind, tuple | frozenset), SLOTS: kind in LEADING_ON}.get(part, False)
 
 
@@ -253,7 +253,7 @@ def attributes_of(thing: object) -> dict[str, Any]:
 
 
 def find_loaded(module: str, name: str) -> Any:
-    """What an imported module has under a name. No module is imported for it, and no ``__getattr__`` runs."""
+    """Looks up a dotted name in a loaded module, without importing anything or calling ``__getattr__``."""
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = attributes_of(found).get(part)
@@ -261,7 +261,7 @@ def find_loaded(module: str, name: str) -> Any:
 
 
 def contents(thing: Any, part: str) -> dict[Any, Any]:
-    """A copy of a part. The keys of a sequence are its indexes."""
+    """Returns a shallow copy of one part of ``thing`` as a dict. A sequence is keyed by index."""
     if part == SEQUENCE:
         return dict(enumerate(list(members(thing, part))))
     if part == ITEMS:
@@ -278,7 +278,7 @@ def contents(thing: Any, part: str) -> dict[Any, Any]:
 
 
 def members(thing: Any, part: str) -> Iterable[Any]:
-    """The values of a part. Except for slots and subclasses of sequences, the result follows later changes."""
+    """Returns the values in one part of ``thing``: a live view, except for slots and sequence subclasses."""
     if part == SEQUENCE:
         return thing if type(thing) in CONTAINERS else list(_plain_class(thing).__iter__(thing))
     if part == ITEMS:
@@ -288,7 +288,7 @@ def members(thing: Any, part: str) -> Iterable[Any]:
 
 
 def is_followed(thing: Any, part: str) -> bool:
-    """Whether `members` follows later changes."""
+    """Whether `members` returns a live view of this part."""
     return part in (ITEMS, ATTRIBUTES) or (part == SEQUENCE and type(thing) in CONTAINERS)
 
 
@@ -308,7 +308,7 @@ def update(thing: Any, part: str, values: dict[Any, Any], removed: Iterable[Any]
 
 
 def replace(thing: Any, part: str, values: dict[Any, Any]) -> None:
-    """Gives a dict or a sequence these contents, and no others."""
+    """Replaces the whole contents of a dict or sequence in place."""
     plain = _plain_class(thing)
     plain.clear(thing)
     if part == ITEMS:
@@ -326,7 +326,7 @@ def _dtypes() -> list[torch.dtype]:
 
 
 def _device(plain: int | str) -> torch.device:
-    """Release 0.4.0 has stored each GPU as "cuda"."""
+    """Converts a stored device to a ``torch.device``. Release 0.4.0 stored every GPU as "cuda"."""
     place = True if plain == "cuda" else plain
     return torch.device(place) if isinstance(place, str) else gpu.device_at(place)
 

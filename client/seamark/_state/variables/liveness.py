@@ -1,7 +1,7 @@
-"""Which variables a function may still read. The others, such as the last step's logits, need no place in a snapshot.
+"""Liveness analysis on Python bytecode: finds the variables that a function may still read.
 
-This is the usual analysis of a compiler, on Python's bytecode. It asks only for the words in the names of the
-instructions, which stay while their numbers and combinations change from release to release.
+Snapshots omit dead variables, such as the last step's logits. The analysis matches words in opcode names, which stay
+stable while opcode numbers and combinations change between Python releases.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import CodeType
 NEVER_GOING_ON = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 READING_ALL = frozenset({"locals", "globals", "eval", "exec"})
 EVERYTHING = "*"
-"""Stands among the live names if the code asks for its variables by a function."""
+"""Marks all variables as live, for code that uses ``locals``, ``globals``, ``eval`` or ``exec``."""
 
 
 @functools.cache
@@ -85,7 +85,7 @@ def _following(code: CodeType, instructions: list[dis.Instruction]) -> list[list
 
 
 def _uses(instruction: dis.Instruction, code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
-    """The names that it reads, and those that it sets. To delete a variable counts as reading it."""
+    """Returns the variable names that an instruction reads and writes. Deleting a variable counts as a read."""
     name, value = instruction.opname, instruction.argval
     if name in ("LOAD_NAME", "LOAD_GLOBAL") and value in READING_ALL:
         return frozenset({EVERYTHING}), frozenset()

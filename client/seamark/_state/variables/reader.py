@@ -1,10 +1,10 @@
-"""Gives the objects of a baseline the changes that a `VariableWriter` has found, perhaps in another process.
+"""Applies the changes that a `VariableWriter` recorded, possibly in another process, to a baseline's objects.
 
-The changes may be from a file, so they call no function of their choice: an object is only made of a class that the
-script has imported, and without its constructor. ``functions`` says which functions they may name.
+The changes may come from a file, so they can't call arbitrary functions: objects are created only from classes that the
+script has imported, and without running their constructors. ``functions`` defines which functions may be named.
 
-An object that the script's code has made again is filled, so that it keeps what no snapshot has, such as its hooks. But
-a tensor is only written to if it is a part of the baseline or is trained: a batch may be a view of the data set.
+An object that the script has already recreated is updated in place, so that it keeps unsaved state such as hooks. A
+tensor is overwritten only if it is in the baseline or is trainable, because a batch may be a view of the dataset.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ GENERATORS: dict[str, Callable[[Any, int], Any]] = {
 
 
 class _Missing(Exception):
-    """A value can't be made, and the new process has none in its place."""
+    """Raised when a saved value can't be recreated and the new process has no value to use instead."""
 
     def __init__(self, *, is_loss: bool = True) -> None:
         self.is_loss = is_loss
 
 
 class VariableReader:
-    """One pass over saved changes.
+    """Applies saved variable changes in a single pass.
 
     Args:
-        baseline: of this process.
+        baseline: this process's baseline.
         saved: as ``VariableWriter.result`` returns it. None of its tensors is kept.
-        ready: by the number of their node, the iterators that are at their positions, and parts of loaded optimizers.
+        ready: objects that are already restored, keyed by node number: iterators and parts of optimizer state.
 
     Attributes:
         lost: the variables and attributes that could not be given their values.
@@ -72,7 +72,7 @@ class VariableReader:
         self._made: dict[int, Any] = dict(ready)
         self._filled: set[int] = set()
         self._helpers: set[type] = set()
-        """Classes whose objects are only made if all their attributes can be."""
+        """Classes whose instances are recreated only if all of their attributes can be restored."""
         self._iterators: dict[int, Any] = {}
         self._path: Path = ()
         self.lost: list[Path] = []
@@ -80,7 +80,7 @@ class VariableReader:
 
     @property
     def has_lost_weights(self) -> bool:
-        """After `apply`: whether a trained tensor has found no place."""
+        """Whether `apply` failed to restore a trainable tensor."""
         nodes = enumerate(self._saved["nodes"])
         old = (node for path, node in self._saved["data"] if path in self.lost)
         return any(node[0] == "tensor" and node[4] for node in (*old, *(n for at, n in nodes if at not in self._made)))
@@ -300,7 +300,10 @@ class VariableReader:
         return kind
 
     def _is_helper(self, kind: type) -> bool:
-        """Whether an object of the baseline is from the same module, as a logger is that makes its writer lazily."""
+        """Whether ``kind`` is a plain library class from the same module as a baseline object.
+
+        An example is the writer that a logger creates lazily.
+        """
         is_plain = kinds.parts_of(kind) == (kinds.ATTRIBUTES,) and not hasattr(kind, "__del__")
         alike = (thing for _, thing in self._baseline.things(object) if type(thing).__module__ == kind.__module__)
         is_of_library = is_plain and kind.__module__.partition(".")[0] not in sys.stdlib_module_names
@@ -311,7 +314,7 @@ class VariableReader:
         return kind not in kinds.LEADING_ON and any(kinds.kind_of(thing) is Kind.OPEN for thing in found)
 
     def _empty(self, kind: type, detail: Any) -> Any:
-        """An object of a class, which none of the class's own code has touched."""
+        """Creates an empty instance of ``kind`` without running any of the class's own code."""
         plain: Any = next(base for base in (*_CONSTRUCTED, object) if issubclass(kind, base))
         try:
             thing = plain.__new__(kind)

@@ -17,7 +17,9 @@ Variables = dict[str, Any]
 
 
 class Scopes:
-    """A scope has the name of its function, or ``module`` and the name of its module.
+    """Reads and assigns the script's variables by scope.
+
+    A scope is named after its function, or ``module`` followed by the module's name.
 
     Args:
         has_loop: whether the script runs the loop. If a trainer does, the script's running functions only wait for
@@ -33,7 +35,7 @@ class Scopes:
 
     @contextlib.contextmanager
     def before_head(self, head: CodeType) -> Iterator[None]:
-        """In this block the variables of a loop's head count too. The function has put it off into this lambda."""
+        """Treats the variables of a loop's header as live in this block. ``head`` is the lambda that defers it."""
         self._in_head = liveness.globals_of(head).union(head.co_freevars)
         try:
             yield
@@ -52,7 +54,7 @@ class Scopes:
         return self._modules.setdefault(_scope_of(variables), (variables, set()))[1]
 
     def note_running_code(self) -> None:
-        """Notes the functions that run now, and what the modules use as attributes of others."""
+        """Registers the running functions, and the module globals that code may access as attributes."""
         for _, frame in self._frames():
             if _is_function(frame):
                 self.note_code(frame.f_code, frame.f_globals)
@@ -80,12 +82,12 @@ class Scopes:
         }
 
     def globals_of(self, scope: str) -> Variables:
-        """The variables of a module's scope, without a look at any frame; none for a function."""
+        """Returns the globals of a module scope without inspecting frames. The result is empty for a function."""
         module = sys.modules.get(scope.removeprefix("module ")) if scope.startswith("module ") else None
         return self._modules[scope][0] if scope in self._modules else vars(module) if module else {}
 
     def assign(self, scope: str, values: Mapping[str, Any]) -> None:
-        """Sets variables. A function that does not run, or has no such variable any more, gets nothing."""
+        """Assigns variables in ``scope``, skipping functions that are not running and locals that no longer exist."""
         frame = dict(self._frames()).get(scope)
         if frame is None or not _is_function(frame):
             (frame.f_globals if frame else self._modules.get(scope, ({},))[0]).update(values)
@@ -99,7 +101,7 @@ class Scopes:
 
 
 def _frames() -> Iterator[tuple[str, FrameType]]:
-    """The script's own, from the outermost on."""
+    """Yields the scope name and frame of each of the script's stack frames, outermost first."""
     frames = []
     frame: FrameType | None = sys._getframe(1)
     main = vars(sys.modules["__main__"])
@@ -126,6 +128,6 @@ def _is_function(frame: FrameType) -> bool:
 
 
 def _release(frame: FrameType, variables: Any) -> None:
-    """Up to Python 3.12, the frame keeps a copy of its variables, and so the objects would outlive these."""
+    """Clears the copy of the locals that a frame caches up to Python 3.12, which would keep objects alive."""
     if _is_function(frame) and isinstance(variables, dict):
         variables.clear()

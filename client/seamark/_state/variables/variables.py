@@ -1,4 +1,4 @@
-"""The variables of one training: what a snapshot gets of them, how they come back, and what the user is told."""
+"""Saves and restores the script's variables for one run, and warns about variables that can't be saved."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from seamark._torch.tensors import has_memory, is_sharded, local
 from seamark._worker.notices import some, tell_user
 
 GATHERED_BYTES = 16 << 20
-"""The tensors up to this sum may differ by rank without giving each rank a whole file of its own."""
+"""The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""
 CURE = "If the result depends on that, keep it in tensors, arrays or small containers of plain data"
 
 
 class Iterators(Protocol):
-    """Knows the iterators from which the script takes items by ``next()``."""
+    """Saves and restores the iterators that the script advances with ``next()``."""
 
     def positions(self) -> dict[int, tuple[Any, Any]]:
         """By the id of an iterator: what it was made from, or None, and its position as plain data."""
@@ -44,7 +44,7 @@ class Variables:
 
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
-        optimizers: by name, those whose state the rest of a snapshot has.
+        optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
     """
 
@@ -60,10 +60,13 @@ class Variables:
         self._lost: list[str] = []
         self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
-        """By path and part, the numbers with which the first process has begun the loop."""
+        """The numeric values at the start of the loop in the original process, keyed by path and part."""
 
     def leave_to_state(self, weights: Iterable[torch.Tensor], others: Iterable[object]) -> None:
-        """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
+        """Excludes the tensors and containers saved elsewhere in a snapshot, and warns about untrackable objects.
+
+        Call it before the first update.
+        """
         self._weights = [weight for weight in weights if kinds.kind_of(weight) is Kind.DATA]
         self._find_addresses()
         watched, addresses = self.baseline.watches.all.items(), sorted(self._by_address)
@@ -84,18 +87,18 @@ class Variables:
                 names,
             )
         if left_out := self.baseline.left_out:
-            limits = f"only {MOST_OBJECTS} objects are looked at, up to {DEEPEST} steps from a variable"
+            limits = f"only {MOST_OBJECTS} objects are inspected, up to {DEEPEST} references away from a variable"
             self._name({path[:3]: f"may have changes that are not seen, because {limits}" for path in left_out})
 
     def begin_loop(self) -> None:
-        """What the code before a loop makes, it makes again after a fault."""
+        """Refreshes the weight addresses and forgets omitted values, which the code before a loop recreates."""
         self._left = {}
         self._find_addresses()
 
     # --- saving --------------------------------------------------------------------------------------------
 
     def packed(self, kept: Callable[[], Iterable[torch.Tensor]]) -> PackedState:
-        """Their entries in a snapshot. ``kept`` returns the tensors in the states of its other objects."""
+        """Returns the snapshot entries for the variables. ``kept`` returns the tensors that other objects save."""
         writer = self._write(WHOLE, kept, looks=True)
         self._name_inputs(writer.inputs)
         before, self._left = self._left, writer.left
@@ -127,7 +130,7 @@ class Variables:
 
     @contextlib.contextmanager
     def with_object(self, name: str, thing: object) -> Iterator[None]:
-        """In this block, an object counts that no variable has, such as the argument of a function."""
+        """Within this block, also tracks an object that no variable refers to, such as a function argument."""
         self.baseline.objects[name] = thing
         try:
             yield
@@ -135,7 +138,7 @@ class Variables:
             del self.baseline.objects[name]
 
     def counters(self) -> dict[str, int]:
-        """The variables with whole numbers that the loop has changed."""
+        """Returns the integer variables that the loop has changed."""
         found: dict[str, int] = {}
         for scope, variables in self.baseline.variables().items():
             numbers = {name: value for name, value in variables.items() if type(value) is int}
@@ -170,7 +173,7 @@ class Variables:
         return writer
 
     def _initial_numbers(self, changes: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
-        """For the changed variables and attributes that were numbers when the loop began, the changes back to these."""
+        """Yields changes that reset modified numeric variables and attributes to their values at loop start."""
         for path, part, keys, _, removed in changes:
             if removed is not None and (node := self.baseline.resolve(path)) and (holder := node.holders.get(part)):
                 first = holder.first | self._initial.get((path, part), {})
@@ -178,7 +181,10 @@ class Variables:
                     yield path, part, list(numbers), list(numbers.values()), []
 
     def _parts_of_optimizers(self) -> Iterator[tuple[Path, Any]]:
-        """A ``state_dict()`` that the script keeps has these very objects, and so changes with each later step."""
+        """Yields the objects in each optimizer's state with their paths.
+
+        A ``state_dict()`` that the script keeps aliases these objects, and so changes with each later step.
+        """
         for name, optimizer in self.optimizers.items():
             for index, entry in enumerate(map(optimizer.state.get, parameters_of(optimizer))):
                 if isinstance(entry, dict):
@@ -204,7 +210,7 @@ class Variables:
         )
 
     def _is_in_weight(self, tensor: Any, addresses: list[int]) -> bool:
-        """Whether it is a weight or a piece of one, as an optimizer has that the ranks divide among them."""
+        """Whether ``tensor`` aliases a weight or a slice of a weight, as in a sharded optimizer."""
         if self._weight_at(tensor) is not None:
             return True
         is_plain = type(tensor) is torch.Tensor and has_memory(tensor) and tensor.is_contiguous()
@@ -223,7 +229,7 @@ class Variables:
     # --- loading -------------------------------------------------------------------------------------------
 
     def load(self, state: Mapping[str, Any], load_objects: Callable[[], None], *, is_other_rank: bool) -> None:
-        """Takes over those of a snapshot, and calls what loads the rest of it.
+        """Restores the variables from a snapshot, and calls ``load_objects`` to restore the rest of it.
 
         Raises:
             RestartAbort: weights would be lost.
@@ -251,17 +257,17 @@ class Variables:
         self._lost = names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         if second.has_lost_weights and names:
             raise RestartAbort(
-                f"the training can't go on, because the weights in {some(names, ', ')} can't be restored: the script "
-                "has to make the same objects before its loop as when the state was saved, which stays on the disk"
+                f"the run can't resume, because the weights in {some(names, ', ')} can't be restored: the script has "
+                "to create the same objects before its loop as when the state was saved. The saved state is kept"
             )
         if names:
             tell_user(
-                f"the training goes on, but without what the loop had put into {some(names, ', ')}. {CURE}",
+                f"the run resumes, but without what the loop had put into {some(names, ', ')}. {CURE}",
                 tuple(names),
             )
 
     def not_restored(self, state: Mapping[str, Any]) -> list[str]:
-        """Right after `load`, the names of those that differ from the snapshot, unless `load` has named them."""
+        """Returns the variables that differ from the snapshot right after `load`, except those that it reported."""
         if (saved := _of_snapshot(state)) is None:
             return []
         paths = VariableComparison(saved, self._write(WHOLE, tuple, looks=False).result()).differences()
@@ -270,18 +276,21 @@ class Variables:
         return [name for name in dict.fromkeys(map(shown, ordered)) if name not in self._lost]
 
     def preview(self, state: Mapping[str, Any]) -> None:
-        """Takes over those of a snapshot, but no positions, and says nothing."""
+        """Restores the variables from a snapshot, without iterator positions and without warnings."""
         if saved := _of_snapshot(state):
             VariableReader(self.baseline, saved, {}).apply()
 
     def go_back_to_start(self, state: Mapping[str, Any]) -> None:
-        """Sets the counters as in the first iteration. The script may have read later ones from its own checkpoint."""
+        """Resets counters to their first-iteration values.
+
+        The script may have loaded later values from its own checkpoint.
+        """
         initial = (_of_snapshot(state) or {}).get("initial", [])
         self._initial = {(path, part): dict(zip(keys, values, strict=True)) for path, part, keys, values, _ in initial}
         VariableReader(self.baseline, {"changes": initial, "data": []}, {}).apply()
 
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
-        """Takes over what `small` has returned. What was too large for that comes from a later snapshot."""
+        """Restores the result of `small`. Values that were too large for it come from the later snapshot ``state``."""
         if later := _of_snapshot(state):
             left = {path for path, node in small["data"] if node[0] == "left"}
             for path, part, keys, values, removed in small["changes"]:
@@ -291,7 +300,10 @@ class Variables:
         VariableReader(self.baseline, small, {}).apply()
 
     def _undo_changes(self, but: Mapping[str, Any]) -> None:
-        """The code that has run again with the later weights may have set what the first process never did."""
+        """Resets changed scalars to their baseline values, unless the saved changes ``but`` cover them.
+
+        Code that ran again with later weights may have set values that the original process never did.
+        """
         saved = {(path, part): keys if removed is not None else None for path, part, keys, _, removed in but["changes"]}
 
         def undone(holder: Any, now: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -311,7 +323,7 @@ class Variables:
     # --- what is not kept ----------------------------------------------------------------------------------
 
     def name_iterators(self, but: Collection[int], cure: str, *, but_unused: bool = False) -> None:
-        """Names the variables with an iterator whose position no snapshot has, except for those with these ids.
+        """Warns about variables that hold an iterator whose position is not saved, except for the ids in ``but``.
 
         With ``but_unused``, a generator counts only from its first item on.
         """
@@ -346,13 +358,13 @@ class Variables:
 
 
 def _is_simulator(node: Node) -> bool:
-    """Whether a compiled object or a pipe is an environment, or lies at most two attributes below one."""
+    """Whether ``node`` is a compiled object or pipe that is an RL environment or at most two levels inside one."""
     owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
     is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
     return is_inside and node.get() is not None and (kinds.is_compiled(node.get()) or kinds.is_input(node.get()))
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:
-    """None in the states of earlier releases."""
+    """Extracts the saved variables from a snapshot. Returns None for states written by earlier releases."""
     saved = metadata(state).get("variables")
     return saved and {**saved, "tensors": saved["tensors"] | state.get(LARGE_VARIABLES, {})}

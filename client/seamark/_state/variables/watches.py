@@ -1,7 +1,7 @@
 """Finds changes in what is too large to be compared item by item: tensors, arrays and long containers.
 
-Each has a quick `sign`, and a `digest` of its whole content, which each snapshot reads. Only the digest shows a write
-to an array, to ``.data``, or to an item of a long list.
+Each object has a cheap signature (`sign`), and a `digest` of its whole content, which each snapshot reads. Only the
+digest shows a write to an array, to ``.data``, or to an item of a long list.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from seamark._state.variables.kinds import members
 from seamark._torch.tensors import has_memory, local, version_of
 
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
-"""So many tensors and arrays of this size in the host's memory have their digest as their sign."""
+"""The maximum size and count of CPU tensors and arrays that use their full digest as their signature."""
 LARGE_BYTES = 256 << 20
 """The size above which a CPU tensor or array is only sampled for its digest, as it may be memory-mapped."""
 MOST_ITEMS = 20_000
@@ -37,8 +37,8 @@ class DataWatch:
 
     Args:
         thing: what is watched. The script may free it, unless it belongs to a model.
-        is_compared: whether it is small enough to have its digest as its sign.
-        when_freed: is called then.
+        is_compared: whether the object is small enough to use its full digest as its signature.
+        when_freed: called when the object is freed. With None, the watch keeps the object alive.
     """
 
     def __init__(self, thing: Any, *, is_compared: bool, when_freed: Callable[[Any], object] | None) -> None:
@@ -50,13 +50,13 @@ class DataWatch:
         self.has_changed = False
 
     def sign(self) -> object:
-        """Equal as long as there is no change that is quickly seen."""
+        """Returns a cheap signature, such as a tensor's version counter, which may miss some changes."""
         if (thing := self.get()) is None or self._is_compared:
             return self.digest()
         return version_of(thing) if isinstance(thing, torch.Tensor) and not thing.is_inference() else 0
 
     def digest(self) -> object:
-        """None while it has no memory, as the whole parameters of FSDP2 between two steps."""
+        """Returns a digest of the contents, or None without storage, as for FSDP2's full parameters between steps."""
         thing = self.get()
         if thing is None or (isinstance(thing, torch.Tensor) and not has_memory(thing)):
             return None
@@ -73,7 +73,7 @@ class DataWatch:
 
 
 def is_small(thing: Any) -> bool:
-    """Whether a tensor or an array may have its digest as its sign."""
+    """Whether ``thing`` is a CPU tensor or array small enough to use its full digest as its signature."""
     if isinstance(thing, torch.Tensor):
         return bool(thing.is_cpu and local(thing).nbytes <= SMALL_BYTES)
     return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES
@@ -83,7 +83,7 @@ class LongWatch:
     """Detects changes in one part of a long container without inspecting every item.
 
     Attributes:
-        first: its first items.
+        first: the container's initial items.
     """
 
     def __init__(self, thing: Any, part: str) -> None:
@@ -104,7 +104,7 @@ class LongWatch:
         return len(items), list(map(id, some))  # type: ignore[arg-type]
 
     def digest(self) -> object:
-        """Whether it has its first items, and their contents."""
+        """Returns whether the container still holds its initial items, and a checksum of those items."""
         items = list(members(self._thing, self.part))
         is_same = len(items) == len(self.first) and all(map(operator.is_, items, self.first))
         return is_same, self._digest_of_first()
@@ -116,7 +116,7 @@ class LongWatch:
         return digest_of_batch(self.first)
 
     def order(self) -> torch.Tensor | None:
-        """For a list that was only shuffled, the first place of each item; None for anything else."""
+        """Returns each item's original index if the container is a list that was only shuffled, and otherwise None."""
         if type(self._thing) is list and self._order[0] != (sign := self.sign()):
             is_shuffled = len(self._thing) == len(self.first) and not all(map(operator.is_, self._thing, self.first))
             places = dict(zip(map(id, self.first), itertools.count())) if is_shuffled else {}
@@ -129,18 +129,18 @@ Watch = DataWatch | LongWatch
 
 
 class Watches:
-    """All of one baseline, by the ids of their objects. One that has changed stays among the changed ones."""
+    """The watches of one baseline, keyed by object id. Once an object has changed, it always counts as changed."""
 
     def __init__(self) -> None:
         self.all: dict[int, Watch] = {}
 
     def drop(self, ids: Iterable[int]) -> None:
-        """Ends the watch of objects that are kept in another way."""
+        """Stops watching the objects with these ids, because they are saved elsewhere."""
         for number in ids:
             self.all.pop(number, None)
 
     def read_digests(self, largest: float = math.inf) -> None:
-        """Reads those of the unchanged objects up to so many bytes. The first time, it only takes note of them."""
+        """Compares the digests of unchanged objects of up to ``largest`` bytes. A first digest is only recorded."""
         for watch in self.all.values():
             size = thing.nbytes if isinstance(thing := watch.get(), torch.Tensor | np.ndarray) else math.inf
             if not watch.has_changed and size <= largest and (digest := watch.digest()) is not None:
@@ -148,7 +148,7 @@ class Watches:
                 watch.has_changed = digest != watch.first_digest
 
     def changed(self, largest: float) -> dict[int, Watch]:
-        """Looks for changes, and returns all so far. Of objects with more bytes than these, it reads only the sign."""
+        """Checks for changes and returns all changed watches. Above ``largest`` bytes, only signatures are checked."""
         for watch in self.all.values():
             if not watch.has_changed and watch.sign() != watch.first_sign:
                 watch.has_changed = True

@@ -59,14 +59,14 @@ class Budget(NamedTuple):
 
 WHOLE = Budget(100_000, float("inf"))
 SMALL = Budget(2_000, 1 << 20)
-"""For what a data set caches, and for the state at the begin of an epoch, which each snapshot of that epoch has."""
+"""The budget for dataset caches, and for the start-of-epoch state that every snapshot of the epoch contains."""
 
 
 class Others(NamedTuple):
-    """What the writer has to know of the rest of a snapshot.
+    """Callbacks through which `VariableWriter` queries the rest of a snapshot.
 
     Attributes:
-        is_kept: whether a tensor is in it.
+        is_kept: returns whether a tensor is saved elsewhere in the snapshot.
         parameter_like: returns the parameter or buffer whose memory a tensor is, or else one with the same sharding.
         position_of: returns what an iterator was made from and its position; None if these are not known.
     """
@@ -84,8 +84,8 @@ class VariableWriter:
     """Serializes the script's changed variables for one snapshot.
 
     Attributes:
-        left: by the path of a variable or attribute that is not complete: why, and what shows a later change in it.
-        inputs: the paths of those that lead to a new queue, pipe or file to read.
+        left: maps the path of each incompletely saved value to the reason and a signature for detecting changes.
+        inputs: the paths of variables that refer to a new queue, pipe or input file.
     """
 
     def __init__(self, baseline: Baseline, others: Others, room: Budget, of_data_sets: Budget = SMALL) -> None:
@@ -95,14 +95,14 @@ class VariableWriter:
         self._nodes: list[Any] = []
         self._tensors: list[torch.Tensor] = []
         self._written: dict[int, tuple[int, Any]] = {}
-        """By id: the number of a node, and its object, whose id must not be used again."""
+        """Maps an object's id to its node number and the object, which is kept alive so that its id is not reused."""
         self._path: Path = ()
         self._values = self._bytes = 0.0
         self.left: dict[Path, tuple[str, object]] = {}
         self.inputs: list[Path] = []
 
     def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
-        """All that was added. The argument has the parts of the optimizers' states, each after its place."""
+        """Returns everything added so far. ``of_optimizers`` yields the path and object of optimizer state entries."""
         shared = {self._written[id(part)][0]: place for place, part in of_optimizers if id(part) in self._written}
         return {
             "changes": self._changes,
@@ -112,7 +112,7 @@ class VariableWriter:
         } | ({"shared": shared} if shared else {})
 
     def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
-        """Adds those that have changed. All have, if the function did not run when the baseline was taken."""
+        """Adds the changed variables of ``scope``, or all of them if the scope is not in the baseline."""
         root = self._baseline.roots.get(scope)
         if names := root.changed_keys(variables) if root else list(variables):
             # A new variable with a function is from an import in the loop, which runs again.
@@ -121,7 +121,7 @@ class VariableWriter:
             self._changes.append(((scope,), ATTRIBUTES, names, values, []))
 
     def add_holder(self, holder: Contents) -> None:
-        """Adds its changes."""
+        """Adds the changes in one part of a baseline object."""
         node, part, thing = holder.node, holder.part, holder.node.get()
         room, items = self._of_data_sets if node.is_data_set else self._room, kinds.members(thing, part)
         if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
@@ -156,14 +156,17 @@ class VariableWriter:
         self._data.append((path, ("iterator", None, position)))
 
     def _changed_values(self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any]) -> list[Any]:
-        """The values of some keys. The new process says that it lacks the lost ones, unless it has set them again."""
+        """Serializes the values in ``changed``.
+
+        Keys in ``lost`` are omitted, and the new process warns about them unless it has set them again.
+        """
         return [
             ("left", 0) if key in lost else self._within(room, (*place, key), self.value, thing)
             for key, thing in changed.items()
         ]
 
     def _is_lost_function(self, thing: Any) -> bool:
-        """Whether it is one like ``F.gelu``, which a saved state may not name."""
+        """Whether ``thing`` is a library function, such as ``F.gelu``, that a saved state may not refer to."""
         if type(thing) is types.BuiltinFunctionType:
             is_of_library = isinstance(thing.__self__, types.ModuleType | None)
         else:
@@ -197,7 +200,7 @@ class VariableWriter:
     # --- values --------------------------------------------------------------------------------------------
 
     def value(self, thing: Any) -> Any:
-        """Any object as a value."""
+        """Serializes ``thing`` to a *value* of the format described in the module docstring."""
         if type(thing) in SCALARS:
             return thing
         self._use(1)
@@ -305,7 +308,7 @@ class VariableWriter:
 
 
 def class_name(thing: Any) -> tuple[str, str]:
-    """The module and the name of its class. A function stands for itself, because each has other contents."""
+    """Returns the module and qualified name of an object's class, or of the object itself if it is a function."""
     named = thing if type(thing) is types.FunctionType else type(thing)
     return str(named.__module__), named.__qualname__
 
@@ -317,7 +320,7 @@ def _atom(thing: Any) -> tuple[Any, ...]:
 
 
 def _is_plain_subclass(thing: Any) -> bool:
-    """Whether it is an untrained tensor of the script's own class, which only adds methods and attributes."""
+    """Whether ``thing`` is a non-trainable tensor of a user subclass that only adds methods and attributes."""
     if not issubclass(kind := type(thing), torch.Tensor) or not is_users_class(kind):
         return False
     is_plain = kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__
@@ -325,7 +328,7 @@ def _is_plain_subclass(thing: Any) -> bool:
 
 
 def _is_wrapper(thing: Any) -> bool:
-    """Whether it only leads to other objects, and the code that has made it has to do so again."""
+    """Whether ``thing`` is a library function, class or DDP wrapper, which the script's code must recreate."""
     if type(thing) is types.FunctionType:
         return not is_users_function(thing)
     return issubclass(type(thing), type) or (issubclass(type(thing), nn.Module) and has_reducer(thing))

@@ -273,7 +273,7 @@ def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplo
     assert taken == [0, 1, 2, 3, 4]
     assert "not saved" not in caplog.text
     assert list(live.steps(4)) == []
-    assert "a live.steps(N) makes no step" in caplog.text
+    assert "a live.steps(N) loop runs no steps" in caplog.text
     assert list(Live(call.restarted(), dict, str(tmp_path), every=2, seed=0).steps(4)) == []
     assert "the restored state is from step 5, later than the end of live.steps(4)" in caplog.text
 

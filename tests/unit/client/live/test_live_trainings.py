@@ -150,6 +150,6 @@ def test_a_run_that_continues_names_the_step_and_the_replaced_settings(call, tmp
         "live.steps(5) is skipped, because the saved run has already reached that step",
     ]
     assert run(0.5, 3, 7)[0] == (
-        f"{continues}, with its first settings: schedule step_size is 2, not 3; optimizer lr is 0.01, not 0.5; "
-        "the seed is 1, not 7. For a new training, name another directory"
+        f"{continues}, with its original settings: schedule step_size is 2, not 3; optimizer lr is 0.01, not 0.5; "
+        "the seed is 1, not 7. For a new run, name another directory"
     )

@@ -169,7 +169,7 @@ def test_the_seed_is_that_of_the_script_and_is_saved(call, tmp_path: Path, caplo
 
     assert drawn(1) == drawn(1) != drawn(2)
     assert drawn(1, tmp_path, until=2) + drawn(2, tmp_path) == drawn(1)
-    assert "they are not those of the script without Seamark" in caplog.text
+    assert "random values differ from a run without Seamark" in caplog.text
 
 
 def steps_of(live, until, fault_at=-1):

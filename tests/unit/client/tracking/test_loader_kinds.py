@@ -182,7 +182,7 @@ def check(case: dict, caplog) -> None:
     is_same = train(case, is_tracked=True) == train(case, is_tracked=False)
     # A loop that is left early never comes to the batches that its loader has kept.
     is_left = case["break_at"] and case["loop"] == "epoch"
-    is_told = "gives other batches" in caplog.text or ("when they come again" in caplog.text and not is_left)
+    is_told = "gives other batches" in caplog.text or ("when they are reused" in caplog.text and not is_left)
     assert is_same != is_told, f"{case} {caplog.text}"
     is_hard = case["data"] is WithHiddenCount or case["wrapper"] in (InAThread, Twice)
     assert is_same or is_hard, f"{case} {caplog.text}"

@@ -453,7 +453,7 @@ def test_a_value_that_cannot_be_saved_is_named_after_the_first_step() -> None:
     ("change", "difference"),
     [
         (lambda made: made.update(build(5)), "model.0.weight had the shape [4, 3], and has [5, 3] now"),
-        (lambda made: made.pop("totals"), "it has totals, which the script has not"),
+        (lambda made: made.pop("totals"), "it has totals, which the script does not have"),
         (lambda made: made.update(history=[]), "it has no history"),
         (
             lambda made: made.update(optimizer=torch.optim.SGD(made["model"].parameters())),
