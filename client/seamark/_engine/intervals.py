@@ -1,7 +1,7 @@
-"""The intervals of snapshots, of their copies to other hosts, and of saves that lose the least time. It is pure.
+"""Pure functions for the snapshot, replication and checkpoint intervals that minimize lost time.
 
-All three are Young and Daly's ``sqrt(2 * cost * MTBF)``, each with the failures that need it. The optimum is flat: a
-cost that is wrong by a factor of two loses 6 % more.
+All three use the Young/Daly formula ``sqrt(2 * cost * MTBF)``, each with the MTBF of the failures it protects against.
+The optimum is flat: misjudging the cost by a factor of two loses 6 % more time.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ import math
 from typing import NamedTuple
 
 LONGEST = 300.0
-"""Seconds. No interval is longer, because a training may be much less lucky than it has been."""
+"""The maximum interval in seconds, since a run may fail much more often than it has so far."""
 FIRST_MTBF, FIRST_MTBF_OF_MEMORY = 600.0, 45_000.0
-"""The seconds between failures that a new training expects: of any kind, and with the loss of all its snapshots."""
+"""The MTBF in seconds assumed for a new run: for any failure, and for failures that lose all snapshots."""
 
 
 def best_interval(cost: float, mtbf: float) -> float:
-    """The seconds between two protections that cost so many seconds each."""
+    """Returns the Young/Daly interval in seconds for an operation that takes ``cost`` seconds, at most `LONGEST`."""
     return min(math.sqrt(2 * cost * mtbf), LONGEST)
 
 
 class Failures(NamedTuple):
-    """What a training has been through, in all its jobs. Saved states have these fields.
+    """A run's failure history across all its jobs. These fields are stored in checkpoints.
 
     Attributes:
-        seconds: the time that it has trained.
-        total: all failures.
-        lost_hosts: those that a host's own memory could not repair.
-        lost_memories: those that needed a periodic save.
-        is_stopped: whether it has saved and stopped in order, so that its next start follows no failure.
+        seconds: the total training time.
+        total: the number of failures.
+        lost_hosts: failures that could not be recovered from the host's own memory.
+        lost_memories: failures that required a periodic checkpoint.
+        is_stopped: whether the run saved and stopped cleanly, so that its next start does not count as a failure.
     """
 
     seconds: float = 0.0
@@ -38,20 +38,23 @@ class Failures(NamedTuple):
     is_stopped: bool = False
 
     def after_restart(self, source: str) -> Failures:
-        """Counts the failure after which the state has come from this ``Call.state_source``."""
+        """Returns the history updated for a restart that restored from ``source``, a ``Call.state_source``."""
         if self.is_stopped:
             return self._replace(is_stopped=False)
         lost_hosts = self.lost_hosts + (source in ("other host", "disk"))
         return Failures(self.seconds, self.total + 1, lost_hosts, self.lost_memories + (source == "disk"))
 
     def between_snapshots(self, cost: float) -> float:
-        """The interval of snapshots that delay the training by so many seconds."""
+        """Returns the snapshot interval, if a snapshot delays training by ``cost`` seconds."""
         return best_interval(cost, (FIRST_MTBF + self.seconds) / (1 + self.total))
 
     def between_copies(self, cost: float) -> float:
-        """The interval of copies to other hosts that occupy the network for so many seconds."""
+        """Returns the interval for replicating to other hosts, if a copy uses the network for ``cost`` seconds."""
         return best_interval(cost, (FIRST_MTBF + self.seconds) / (1 + self.lost_hosts))
 
     def between_saves(self, cost: float) -> float:
-        """The interval of saves that take so many seconds. One counts as a second at least, to spare shared disks."""
+        """Returns the checkpoint interval, if a save takes ``cost`` seconds.
+
+        The cost counts as at least one second, to limit the load on shared storage.
+        """
         return best_interval(max(cost, 1.0), (FIRST_MTBF_OF_MEMORY + self.seconds) / (1 + self.lost_memories))

@@ -1,6 +1,7 @@
-"""Turns the interval of snapshots into the steps at which the ranks vote and take one. It is pure: times come in.
+"""Converts the snapshot interval into the steps at which the ranks vote and take a snapshot.
 
-The ranks have no common clock, so they follow the plan of rank 0, which each vote brings them.
+This module is pure: callers supply all timings. The ranks share no clock, so they follow rank 0's plan, which they
+receive with each vote.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from seamark._engine.intervals import LONGEST, Failures
 from seamark._worker.state_settings import Overhead
 
 CREDIT = 2.0
-"""Until a job's snapshots have taken so many seconds, each step gets one. So a short trial repeats only one step."""
+"""Every step gets a snapshot until snapshots have cost this many seconds, so a short test repeats only one step."""
 VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
-"""The seconds and the steps within which all ranks learn of SIGTERM."""
+"""The maximum seconds and steps between votes, which bound how long it takes all ranks to learn of SIGTERM."""
 LONG_STEP = 2.0
-"""Seconds. A step that takes so long, and five times as long as others, probably has an evaluation."""
+"""A step that takes this many seconds, and five times the usual step time, probably includes an evaluation."""
 EXTRA_SHARE, MOST_EXTRAS = 0.02, 4
-"""Snapshots ahead of their interval may take this share of the time, and so many may come in a row."""
+"""Limits on snapshots taken ahead of the interval: their fraction of the time, and their number in a row."""
 FOLLOWED_EPOCHS = 2
-"""So many epochs are taken to end with an evaluation and a checkpoint. After that their period is known."""
+"""The number of initial epochs assumed to end with an evaluation and a checkpoint, until their period is known."""
 NEVER = 2**40
 
 
@@ -36,7 +37,7 @@ class StepPlan(NamedTuple):
 
 
 class Stretch(NamedTuple):
-    """The steps between two votes, their seconds, and those of them in hooks. A snapshot counts in neither."""
+    """The steps between two votes: their count, total seconds and seconds in hooks, excluding snapshot time."""
 
     steps: int
     seconds: float
@@ -51,7 +52,7 @@ class Recurrence:
         self._steps = deque([-1, 0], maxlen=4)
 
     def add(self, step: int) -> None:
-        """Notes the event. A repeated step counts once."""
+        """Records that the event occurred at ``step``. A repeated step counts once."""
         if step > self._steps[-1]:
             self._steps.append(step)
 
@@ -60,16 +61,16 @@ class Recurrence:
 
 
 class Pacing:
-    """The pace of one training on one rank. The host's memory keeps it through restarts.
+    """Schedules one rank's votes and snapshots for a run. It is kept in host memory across restarts.
 
     Args:
-        share: as ``max_overhead`` of `seamark.track`.
+        share: the ``max_overhead`` argument of `seamark.track`.
 
     Attributes:
         is_asked: whether a snapshot should come soon, ahead of its interval.
         is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
-        is_provisional: whether the last snapshot has shared the host with the making of further slots.
+        is_provisional: whether the last snapshot was timed while staging buffers were still being allocated.
         is_reported: whether the terminal has shown the cost.
         has_probed: whether the speed of the disk was measured.
     """
@@ -87,7 +88,7 @@ class Pacing:
 
     @property
     def own_cost(self) -> float:
-        """The seconds by which a snapshot delays this rank; 0 until two are timed. Early ones take longer."""
+        """The seconds by which a snapshot delays this rank; 0 until two are timed, as early snapshots are slower."""
         return min(self._costs) if len(self._costs) > 1 else 0.0
 
     @property
@@ -110,12 +111,12 @@ class Pacing:
 
     @property
     def snapshot_share(self) -> float:
-        """The share of the time that snapshots take. The coordinator derives their interval from it."""
+        """The fraction of time spent on snapshots. The coordinator derives the snapshot interval from it."""
         return self.cost / (self.cost + max(self.interval, self.step_seconds))
 
     @property
     def overhead(self) -> float:
-        """The share of the time that snapshots and hooks take at this interval."""
+        """The fraction of time spent on snapshots and hooks at the current interval."""
         seconds, in_hooks = (
             sum(each.seconds for each in self._stretches),
             sum(each.in_hooks for each in self._stretches),
@@ -124,7 +125,7 @@ class Pacing:
 
     @property
     def is_measured(self) -> bool:
-        """Whether `overhead` is from steps like those of a long run."""
+        """Whether `overhead` was measured in steady state, and so is representative of a long run."""
         if self.is_provisional:
             return False
         if self.interval <= self.step_seconds:
@@ -132,7 +133,7 @@ class Pacing:
         return self._votes_without_snapshot > len(self._stretches)
 
     def add_cost(self, seconds: float) -> None:
-        """Counts the time of a snapshot. What happens only once, such as an import, uses no credit."""
+        """Records a snapshot's duration. One-time costs, such as an import, are not charged against `CREDIT`."""
         self._costs.append(seconds)
         self._snapshots += 1
         self._credit -= self.own_cost
@@ -146,7 +147,10 @@ class Pacing:
             self.is_asked = True
 
     def add_stretch(self, step: int, stretch: Stretch, batches_left: int | None) -> None:
-        """Counts the steps before this one. ``batches_left`` are those of the epoch after the present one."""
+        """Records the steps since the last vote.
+
+        ``batches_left`` is the number of batches remaining in the epoch after the current batch.
+        """
         self._stretches.append(stretch)
         self._since_snapshot += stretch.seconds
         self._extras = min(MOST_EXTRAS, self._extras + EXTRA_SHARE * stretch.seconds / max(self.cost, 1e-6))
@@ -159,7 +163,10 @@ class Pacing:
                 self._end_of_epoch = last, last + 1
 
     def plan(self, step: int, *, has_snapshot: bool, is_needed: bool = True) -> StepPlan:
-        """The plan for the steps after this one. Snapshots are not needed if no restart could use them."""
+        """Plans the next vote and snapshot after ``step``.
+
+        ``is_needed`` is False if no restart could use a snapshot.
+        """
         each_step = self.share is None or (is_needed and self._credit > 0)
         if has_snapshot:
             self._extras = max(0.0, self._extras - (not each_step and self._since_snapshot < 0.9 * self.interval))
@@ -182,16 +189,20 @@ class Pacing:
             yield from (*self._long_steps, *self._end_of_epoch, *(saving + 1 for saving in self._checkpoints))
 
     def summary(self, *, state: int, memory: int, saves: int, has_replicas: bool) -> str:
-        """The line for the user. ``state`` and ``memory`` are bytes, and the disk has ``saves`` at a time."""
+        """Returns the line that tells the user Seamark's memory, disk and time overhead.
+
+        ``state`` and ``memory`` are in bytes, and ``saves`` is the maximum number of checkpoints stored at once.
+        """
         steps = max(1, math.ceil(self.interval / self.step_seconds))
-        disk = f"saves up to {_size(saves * state)} of disk" if saves else "no disk"
+        disk = f"checkpoints up to {_size(saves * state)} of disk" if saves else "no disk"
         fault = "the loss of all replicas" if has_replicas else "a fault"
         return (
             f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}. A snapshot "
             f"costs {1e3 * self.cost:.1f} ms. Seamark takes {100 * self.overhead:.1f} % of the time in all, of which "
-            f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks and votes. At the present pace, "
-            f"{fault} repeats up to {steps} step{'s' * (steps > 1)} ({steps * self.step_seconds:.1f} s)"
-            + ". Snapshots get rarer while nothing fails. An evaluation, a checkpoint and the end each add one"
+            f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks and collectives. "
+            f"At the present pace, {fault} repeats up to {steps} step{'s' * (steps > 1)} "
+            f"({steps * self.step_seconds:.1f} s)"
+            + ". Snapshots get rarer while nothing fails. Evaluations, checkpoints and the last step add extra ones"
             * (self.share == "auto")
         )
 

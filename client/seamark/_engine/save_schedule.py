@@ -1,6 +1,7 @@
-"""When a state is written to the disk. These rules are pure, and `TrainingRun` asks them at each vote.
+"""Pure rules for when a checkpoint is due, which `TrainingRun` evaluates at each vote.
 
-The end of a loop and SIGTERM are saved whatever a rule says. How often snapshots are taken is in ``pacing.py``.
+The state is saved at the end of a loop and on SIGTERM regardless of the rule. For the snapshot interval, see
+``pacing.py``.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from typing import NamedTuple, Protocol
 from seamark._engine.intervals import LONGEST
 
 LEAST_PATIENCE = 10.0
-"""Seconds. A write is a problem of the job when the next one is due, but not before this."""
+"""Minimum seconds before an unfinished write is reported. It is normally reported when the next one is due."""
 
 PATIENCE = 300.0
 """Seconds before an unfinished checkpoint write is reported as a problem, for rules that are not time-based."""
 
 
 class SinceSave(NamedTuple):
-    """What a rule decides by.
+    """The progress since the last checkpoint, which is the input of a `SaveSchedule`.
 
     Attributes:
         step: the steps that are done.
-        saved_step: that of the last save, or the one with which this attempt began.
+        saved_step: the step of the last checkpoint, or the step at which this attempt started.
         seconds: since the last save began. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
             and have no common clock.
         interval: the seconds between saves that lose the least time (``intervals.py``).
@@ -34,14 +35,17 @@ class SinceSave(NamedTuple):
 
 
 class SaveSchedule(Protocol):
-    """A rule. One for ``track`` should stay due until the save begins, which may have to wait for a later snapshot."""
+    """Decides when a checkpoint is due.
+
+    A rule for ``track`` should stay due until the save starts, since the save may have to wait for a later snapshot.
+    """
 
     def is_due(self, since: SinceSave) -> bool:
         """Whether to save now."""
 
 
 class EverySeconds(NamedTuple):
-    """So long after the last save; with None, after the best interval."""
+    """Saves ``seconds`` after the previous checkpoint, or at the optimal interval if ``seconds`` is None."""
 
     seconds: float | None
 
@@ -50,7 +54,7 @@ class EverySeconds(NamedTuple):
 
 
 class EverySteps(NamedTuple):
-    """So many steps after the last save."""
+    """Saves ``steps`` steps after the previous checkpoint."""
 
     steps: int
 
@@ -59,7 +63,7 @@ class EverySteps(NamedTuple):
 
 
 class AtMultiples(NamedTuple):
-    """At each multiple of a number of steps, so that a fault does not change which steps are saved."""
+    """Saves at every multiple of ``steps``, so that a failure does not change which steps are saved."""
 
     steps: int
 
@@ -75,6 +79,6 @@ FOR_AUTO_RESUME = EverySeconds
 
 
 def patience(schedule: SaveSchedule) -> float:
-    """The seconds after which a write that has not ended is reported."""
+    """Returns the seconds after which an unfinished checkpoint write is reported as a problem."""
     seconds = schedule.seconds if isinstance(schedule, EverySeconds) else None
     return PATIENCE if seconds is None else max(seconds, LEAST_PATIENCE)

@@ -1,6 +1,7 @@
-"""Takes the planned snapshots, checks them, and holds the votes of all ranks. Between two votes, steps only count.
+"""Takes and checks the planned snapshots, and runs the votes, in which the ranks sum their status flags.
 
-A thread finishes the copy from a GPU and holds the vote, whose result is needed a step later.
+Between votes, steps are only counted. A background thread finishes the copy from the GPU and runs the vote, whose
+result is needed one step later.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from seamark._worker.preemption import has_sigterm
 from seamark._worker.step_hooks import STEP_HOOKS
 
 LEAD = 5
-"""The steps before a snapshot in which the hooks observe the loaders."""
+"""How many steps before a snapshot the hooks start observing the data loaders."""
 
 
 class Snapshots:
@@ -41,16 +42,16 @@ class Snapshots:
     Every method except `before_update` is collective and must be called on all ranks.
 
     Args:
-        call: can delay a restart.
-        memory: gets them.
-        disk: gets those for which a rank votes with ``disk_is_due``.
+        call: used to defer a restart during critical sections.
+        memory: stores the snapshots.
+        disk: saves a snapshot as a checkpoint when a rank votes ``disk_is_due``.
         guard: checks each state before it is kept.
-        clock: has the pacing, which says which steps get one.
+        clock: provides the pacing, which decides which steps get a snapshot.
 
     Attributes:
         voting: the thread that holds the votes.
-        failed_step: the one in which the last attempt has failed. It gets a snapshot, so no step is repeated twice.
-        last_step: the last one for which the ranks have tried a snapshot.
+        failed_step: the step at which the previous attempt failed. It gets a snapshot, so no step is repeated twice.
+        last_step: the latest step at which the ranks attempted a snapshot.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
     """
 
@@ -59,7 +60,7 @@ class Snapshots:
     ) -> None:
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
         self.next_save_at = math.inf
-        """By the monotonic clock, for ``seamark status``."""
+        """The monotonic time at which the next checkpoint is due, for ``seamark status``."""
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
@@ -87,11 +88,14 @@ class Snapshots:
         return has_vote
 
     def is_planned(self, step: int) -> bool:
-        """Whether this step gets a snapshot, apart from those that a save needs."""
+        """Returns whether a snapshot is planned at ``step``, not counting snapshots taken only for a checkpoint."""
         return self._memory.outlives and (step >= self._plan.snapshot or self._is_needed(step))
 
     def follow_checkpoint(self, step: int) -> None:
-        """All ranks call this when a framework saves its own checkpoint. This step then gets a snapshot."""
+        """Schedules a snapshot at ``step`` if pacing is "auto".
+
+        Call it on all ranks when a framework saves its own checkpoint.
+        """
         if self._pacing.share == "auto":
             self.last_vote()
             self._plan, STEP_HOOKS.observe = StepPlan(step, step), True
@@ -113,7 +117,7 @@ class Snapshots:
         return step == self.failed_step or self._guard.needs(step)
 
     def check(self, step: int) -> None:
-        """Raises as `last_vote` if the present state is bad."""
+        """Checks the current state, and raises `BadStep` or `RestartAbort` if it is bad."""
         self.last_vote()
         if check := self._guard.begin_check(step):
             if self._guard.compares:
@@ -127,8 +131,8 @@ class Snapshots:
 
         Args:
             step: the next step.
-            state: None if the training could not go on from this moment. The ranks vote nevertheless.
-            own: what the loop has to tell the other ranks.
+            state: the state to snapshot, or None if training could not resume from this point. The ranks still vote.
+            own: this rank's vote.
         """
         memory = self._memory
         if self.voting is None:
@@ -178,7 +182,7 @@ class Snapshots:
         self._memory.write(step, state.for_snapshot())
 
     def before_update(self) -> None:
-        """Waits until the stable tensors are copied. Call it before each step of an optimizer."""
+        """Waits for the overlapped copy of weights and optimizer state. Call it before each ``optimizer.step()``."""
         # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
         if self.voting and self.voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
             assert self._memory.copy is not None
@@ -186,7 +190,7 @@ class Snapshots:
                 self._memory.copy.before_update()
 
     def let_optimizers_wait(self, state: LoopState) -> None:
-        """Has them call `before_update`, from the first copy on that needs it."""
+        """Registers `before_update` as a pre-step hook on the optimizers, at the first overlapped copy."""
         if self._is_overlapped() and not self._has_hooks:
             self._has_hooks = True
             # An optimizer may outlive this attempt, whose slots must not stay mapped and pinned.
@@ -207,7 +211,7 @@ class Snapshots:
         return own if self._rank else own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot)
 
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
-        """Takes over the plan of rank 0. All ranks correct it alike, by what the vote has shown."""
+        """Adopts rank 0's plan. All ranks adjust it identically, based on the result of the vote."""
         memory, pacing, following = self._memory, self._pacing, step + (not vote.loop_ends)
         next_vote, next_snapshot = self._plan if vote.loop_ends else (vote.next_vote, vote.next_snapshot)
         if not vote.loop_ends:
@@ -242,7 +246,7 @@ class Snapshots:
             print_line(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
-        """Returns the check of the state, and the numbers that the checked tensors have in the copy."""
+        """Starts copying and checking the state. Returns the check and the checked tensors' indices in the copy."""
         memory, guard, trained, numbers = self._memory, self._guard, None, {}
         packed = None
         if state and memory.has_room:
@@ -268,7 +272,11 @@ class Snapshots:
         return self._memory.copy is not None and self._memory.copy.is_overlapped
 
     def _publish(self, check: StateCheck | None, numbers: Mapping[str, int]) -> StateCheck | None:
-        """Returns the check with what the copy has found; None if that says nothing about the step."""
+        """Finishes the copy and publishes the snapshot if it passes the check.
+
+        Returns the check with the copy's findings added, or None if the copy is invalid and says nothing about the
+        step.
+        """
         if self._memory.copy is None:
             return check
         if (result := self._memory.finish_copy()) is None:
@@ -283,7 +291,7 @@ class Snapshots:
         return check
 
     def _vote(self, step: int, own: Vote, check: StateCheck | None, groups: int) -> Vote:
-        """Runs in the background."""
+        """Sums the ranks' votes, then keeps, drops or saves the snapshot. Runs in the background thread."""
         memory = self._memory
         own = memory.vote(own)
         vote = Vote(*totals(self._guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))

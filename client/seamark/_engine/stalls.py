@@ -1,7 +1,8 @@
-"""Lets a rank whose loop has ended find out that another one has begun a further step.
+"""Lets a rank whose loop has ended detect that another rank has started an extra step.
 
-The ranks' next vote would show that. But the other rank may never get there, because it waits for this one in a
-collective of the script. So a thread names the step in the store when that has stalled. Running steps cost nothing.
+The next vote would reveal the mismatch, but the other rank may never reach it, because it is blocked in one of the
+script's collectives. A background thread therefore writes the step number to the store when a step stalls. Steps that
+make progress have no overhead.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ STALL_SECONDS = 2.0
 
 
 class Stalls:
-    """Reports and finds the stalled ranks of one training. ``attempt`` is the same on all ranks."""
+    """Reports and detects stalled ranks in one run. ``attempt`` must be the same on all ranks."""
 
     def __init__(self, attempt: str) -> None:
         self.attempt, self._key = attempt, f"seamark/stalled/{attempt}"
@@ -30,7 +31,7 @@ class Stalls:
         return bool(store.check([self._key])) and int(store.get(self._key)) >= step
 
     def report(self, step: int) -> None:
-        """Tells the other ranks, unless a failure or the script has ended the process group."""
+        """Publishes that this rank has stalled in ``step``, unless the process group has been destroyed."""
         with contextlib.suppress(RuntimeError, ValueError):
             default_store().set(self._key, str(step))
 

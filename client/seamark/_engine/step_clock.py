@@ -1,4 +1,4 @@
-"""Times the steps, the hooks and the snapshots of a rank for `Pacing`, and keeps that through restarts."""
+"""Times a rank's steps, hooks and snapshots for `Pacing`, and preserves the measurements across restarts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from seamark._worker.step_hooks import STEP_HOOKS
 
 
 class Stopwatch:
-    """Times one snapshot. With a GPU it goes by the training's stream, so the wait for the GPU's work is no cost."""
+    """Times one snapshot.
+
+    On a GPU it records events on the training stream, so waiting for already queued kernels does not count.
+    """
 
     def __init__(self) -> None:
         self._gpu = gpu.own()
@@ -30,7 +33,7 @@ class Stopwatch:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Around all that the loop does or waits for because of the snapshot."""
+        """Times a block in which the training loop works on, or waits for, the snapshot."""
         began = self._mark()
         yield
         self._marks.append((began, self._mark()))
@@ -42,7 +45,7 @@ class Stopwatch:
             return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True))
 
     def seconds(self) -> float | None:
-        """None if the GPU has not come so far."""
+        """Returns the total measured time, or None if the CUDA events have not completed yet."""
         if self._gpu is None:
             return float(sum(ended - began for began, ended in self._marks))
         with torch.cuda.device(self._gpu):
@@ -52,15 +55,17 @@ class Stopwatch:
 
 
 class StepClock:
-    """The clock of one training, in one attempt.
+    """Collects step and snapshot timings for one run during one attempt.
 
     Attributes:
-        watches: the snapshots whose time is not read yet.
+        watches: the stopwatches of snapshots whose duration has not been read yet.
     """
 
     def __init__(self, share: Overhead, memory: HostMemory | None) -> None:
         if not (share == "auto" if isinstance(share, str) else share is None or share > 0):
-            raise ValueError(f'max_overhead is a share of the time, such as 0.02, or "auto" or None; not {share!r}')
+            raise ValueError(
+                f'max_overhead must be a fraction of the time (such as 0.02), "auto" or None, not {share!r}'
+            )
         self._area = area = memory.area(f"pacing {own_rank()}") if memory else None
         header = area.read_header() if area else b""
         self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
@@ -68,7 +73,7 @@ class StepClock:
         self.watches: deque[Stopwatch] = deque()
         self._step_began, self._in_snapshot = perf_counter(), 0.0
         self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-        """Whether Seamark's threads take their time from the ranks."""
+        """Whether there is no spare CPU core, so that Seamark's threads compete with the ranks."""
         self._last_vote: tuple[int, float, float] | None = None
 
     def count_restart(self, saved: tuple[Any, ...], source: str) -> None:
@@ -78,7 +83,7 @@ class StepClock:
             self.keep()
 
     def before_step(self, step: int) -> bool:
-        """Returns whether the script has saved a checkpoint in the step before."""
+        """Times the previous step, and returns whether the script saved a checkpoint during it."""
         began, self._step_began, has_saved = self._step_began, perf_counter(), STEP_HOOKS.has_saved
         if has_saved or self._step_began - began >= LONG_STEP:
             STEP_HOOKS.has_saved = False
@@ -101,7 +106,7 @@ class StepClock:
 
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[Stopwatch]:
-        """Around the part of a snapshot that comes before its step."""
+        """Times the blocking part of a snapshot, which runs before the step."""
         began, watch = perf_counter(), Stopwatch()
         with watch.running():
             yield watch

@@ -1,6 +1,6 @@
-"""`TrainingRun`, which alone orders the sources of a state, decides when to save, and stops at SIGTERM.
+"""`TrainingRun`, the single place that chooses where to resume from, decides when to save, and stops on SIGTERM.
 
-Each entry begins with `open` and `restore`. Then it calls the methods for its kind of loop:
+Each entry point calls `open` and `restore`, and then the methods for its kind of loop:
 
 ============================  ========================================  ==============================
 loop                          in each step                              the disk gets
@@ -61,16 +61,16 @@ SAVED = "the state is saved"
 
 
 class UnevenLoop(RestartAbort):
-    """A loop has ended on some ranks only."""
+    """Aborts the job because the training loop ended on some ranks but not on others."""
 
 
 class Peers(NamedTuple):
-    """What the ranks know of each other at the begin of an attempt.
+    """Information that the ranks exchange at the start of an attempt.
 
     Attributes:
-        shards: by rank, its place in the device mesh.
+        shards: each rank's coordinates in the device mesh.
         finished: the steps that were done before the fault; 0 if that is not known.
-        read: gives all ranks the state of those that have kept it; returns None if a part of it is lost.
+        read: distributes the state from the ranks that still hold it; returns None if part of it is lost.
     """
 
     shards: Sequence[Shard]
@@ -79,21 +79,21 @@ class Peers(NamedTuple):
 
 
 class TrainingRun:
-    """One training, in one attempt. All ranks call its methods together.
+    """Restores, snapshots and checkpoints one run during one attempt. Call its methods on all ranks.
 
-    It keeps no reference to the state, so that the models are freed as soon as the script lets go of them.
+    It holds no reference to the training state, so models are freed as soon as the script drops them.
 
     Args:
-        call: the agent learns of the steps through it.
+        call: reports progress to the agent.
         schedule: says when to save; None if a framework decides that.
 
     Attributes:
-        training: after `open`, its directory and its memory.
+        training: the run's directory and host memory, available after `open`.
         step: the number of steps that are done.
-        first_step: the one with which this attempt began.
+        first_step: the step at which this attempt started.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
-        may_go_back: whether ``--resume-step`` concerns it. Only the last training of a run goes back.
+        may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
@@ -101,7 +101,7 @@ class TrainingRun:
         self.step = self.first_step = self._saved_step = self._updates_before = 0
         self.is_in_step = self.exits = self.stops = False
         self._secured = 0
-        """The last step that needs no further snapshot."""
+        """The latest step that needs no further snapshot."""
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
@@ -111,7 +111,10 @@ class TrainingRun:
     # --- the sources of the state --------------------------------------------------------------------------
 
     def open(self, directory: str, entry: str) -> None:
-        """Finds out which training of the job this is. ``entry`` is what the script has called, for messages."""
+        """Identifies this run within the job and opens its directory.
+
+        ``entry`` names the function that the script called, for use in messages.
+        """
         call, kept = self._call, StateSettings.read().kept_saves
         # A new training frees the memory of those that have ended.
         write_postponed()
@@ -122,7 +125,10 @@ class TrainingRun:
             report_training(self._directory.path if self._directory else None)
 
     def look_for_snapshot(self) -> None:
-        """For a framework, which chooses its checkpoint before it has the objects that `restore` needs."""
+        """Finds the step of the latest snapshot without loading it.
+
+        Frameworks need this because they choose a checkpoint before creating the objects that `restore` needs.
+        """
         if on_all_ranks(self.training.memory is not None) and self.training.memory:
             newest = SnapshotIndex(self.training.memory, outlives=True).newest(sys.maxsize)
             self._snapshot_step = newest.step if newest else None
@@ -136,7 +142,7 @@ class TrainingRun:
         return self._snapshot_step is not None and self._snapshot_step >= checkpoint_step
 
     def has_state(self) -> bool:
-        """Whether there is a snapshot, or a saved step in the training's directory."""
+        """Returns whether the run has a snapshot, or a checkpoint in its directory."""
         with explained():
             return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
 
@@ -159,13 +165,13 @@ class TrainingRun:
         peers: Peers | None = None,
         loaded_step: int = 0,
     ) -> Found | None:
-        """Finds the state to go on from: with the other ranks, in the hosts' memory, or on the disk, in this order.
+        """Finds the state to resume from, trying other ranks, then host memory, then checkpoints.
 
         Args:
-            state: the new objects. The entry loads what is found, when the script has come far enough.
+            state: the newly created objects. The caller loads the result into them once the script is ready.
             max_overhead, bad_steps: as in `seamark.track`.
-            peers: if ranks keep their objects through a fault. They have called `meet` already.
-            loaded_step: that of a checkpoint which a framework has loaded. An older state does not count.
+            peers: given if ranks keep their objects across a failure. In that case `meet` was already called.
+            loaded_step: the step of a checkpoint that a framework has loaded. Older states are ignored.
         """
         if peers is None:
             shards, noted = zip(*self.meet((state.state.shard, self.training.noted_steps())), strict=True)
@@ -185,7 +191,8 @@ class TrainingRun:
         if found and found.step < loaded_step:
             if self._disk and self._disk.has_gone_back:
                 raise RestartAbort(
-                    f"--resume-step: the script has loaded its own checkpoint of step {loaded_step}: move that away"
+                    f"--resume-step: the script has loaded its own checkpoint of step {loaded_step}, which is newer "
+                    "than the requested step. Move that checkpoint away"
                 )
             found = None
         # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
@@ -195,7 +202,7 @@ class TrainingRun:
         self._call.restored_step, self._call.stepped_at = self.step, self.training.stepped_at
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
         saved = metadata(found.state).get("failures", ()) if found and isinstance(found.state, dict) else ()
-        # The last save of a job has its newest snapshot, so more frequent periodic saves would not have helped.
+        # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
         is_last_save = found is not None and found.is_snapshot and found.source == "disk"
         clock.count_restart(saved, "memory" if is_last_save else self._call.state_source)
         self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
@@ -203,7 +210,7 @@ class TrainingRun:
         return found and found.with_own_metadata()
 
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
-        """In the order in which they are read."""
+        """Creates the storage backends and returns them in read order: memory first, then disk."""
         memory = self.training.memory
         self._disk = disk = DiskStorage(self._directory, self._call, shards, memory) if self._directory else None
         self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else None)
@@ -211,28 +218,28 @@ class TrainingRun:
 
     @property
     def continues_earlier_run(self) -> bool:
-        """Right after `restore`, whether the state is from another job."""
+        """Whether the restored state was saved by an earlier job. Valid right after `restore`."""
         return self._call.state_source == "disk" and self.training.first_step is None
 
     @property
     def repeats_bad_step(self) -> bool:
-        """Right after `restore`, whether the ranks have gone back because of a bad step."""
+        """Whether the ranks rolled back to recompute a bad step. Valid right after `restore`."""
         return self._guard is not None and self._guard.has_case
 
     @property
     def save_canceller(self) -> Callable[[], None]:
-        """A function that ends this rank's write to the disk. Unlike this object, it keeps no snapshot mapped."""
+        """A function that cancels this rank's checkpoint write. Unlike this object, it keeps no snapshot mapped."""
         return self._disk.cancel if self._disk else lambda: None
 
     @property
     def has_left_out(self) -> bool:
-        """Whether `restore` has passed a step on the disk that is not complete."""
+        """Whether `restore` skipped an incomplete checkpoint."""
         return self._disk is not None and self._disk.has_left_out
 
     # --- all loops -----------------------------------------------------------------------------------------
 
     def begin_step(self, state: LoopState) -> None:
-        """Call it when the objects have the state of `step`."""
+        """Marks the start of a step. Call it once the training objects hold the state of `step`."""
         assert self._guard is not None
         if self._disk and self._disk.has_gone_back:
             with explained():
@@ -241,7 +248,7 @@ class TrainingRun:
         self.is_in_step, self._updates_before = True, state.state.optimizer_steps
 
     def count_step(self, state: LoopState) -> None:
-        """Counts the step that has begun, if there is one. A ``break`` may have left it."""
+        """Counts the step in progress as complete, if there is one. The script may have left it with ``break``."""
         if self.is_in_step:
             self.is_in_step = False
             self.step = STEP_HOOKS.step = self.step + 1
@@ -253,8 +260,8 @@ class TrainingRun:
                     raise
 
     def check(self, state: LoopState) -> None:
-        """Goes back or ends the job if the state is bad. Call it before the state is saved or handed to the script."""
-        # Lightning saves before its step is counted, and may do so while it adds up gradients.
+        """Rolls back or aborts the job after a bad step. Call it before the state is saved or handed to the script."""
+        # Lightning saves before its step is counted, and may do so while it accumulates gradients.
         has_updated = self.is_in_step and state.state.optimizer_steps != self._updates_before
         self.snapshots.check(self.step + has_updated)
 
@@ -264,7 +271,10 @@ class TrainingRun:
         return self._guard is not None and bool(self._guard.refusal)
 
     def leave(self) -> None:
-        """Outside of the loop, SIGTERM ends the process at once again. A process that exits must not get it twice."""
+        """Restores normal SIGTERM handling after the loop.
+
+        This is skipped in a process that is already exiting, which must not receive the signal twice.
+        """
         STEP_HOOKS.observe, STEP_HOOKS.without_vote = True, None
         if not self.exits:
             end_at_sigterm()
@@ -279,18 +289,18 @@ class TrainingRun:
         return self._schedule is not None and self._schedule.is_due(since)
 
     def _secure(self, state: LoopState) -> None:
-        """Keeps this step in the memory of the hosts."""
+        """Takes a snapshot of the current step immediately."""
         self.snapshots.take_now(self.step, state)
         self._secured = self.step
 
     def _outcome(self, error: str) -> str:
         if self._disk is None:
-            return "the state is on no disk, because the training has no directory"
+            return "the state is not saved, because the run has no checkpoint directory"
         error = error or (self._directory.store.doubt if self._directory else "")
         return f"the state is not saved ({error})" if error else SAVED
 
     def _exit_at_sigterm(self, step: int, outcome: str) -> None:
-        """A rank that has got SIGTERM ends, and the others go on."""
+        """Logs ``outcome`` and exits if this rank received SIGTERM. Other ranks continue."""
         if has_got_sigterm():
             log.warning("step %d: %s, and this process ends, because it was told to stop", step, outcome)
             self.exits = True
@@ -300,7 +310,10 @@ class TrainingRun:
 
     @contextlib.contextmanager
     def running(self, state: TrackedState) -> Iterator[None]:
-        """Around the loop. Its end may be a ``break`` or an exception, so nothing there may wait for other ranks."""
+        """Wraps the training loop, enabling hang detection and SIGTERM handling.
+
+        The loop may end with ``break`` or an exception, so leaving the context must not wait for other ranks.
+        """
         with explained(), watched(self._call):
             state.begin_loop()
             self.training.mark(self.step, has_ended=False)
@@ -309,7 +322,7 @@ class TrainingRun:
 
     @timed
     def before_step(self, state: TrackedState) -> None:
-        """Takes a snapshot if one is due. If a rank has got SIGTERM, all ranks save, and that one ends."""
+        """Takes a snapshot if one is due. If any rank received SIGTERM, all ranks save and that rank exits."""
         if self.step != self._secured:
             if self._unread:
                 self._last_vote()
@@ -336,17 +349,23 @@ class TrainingRun:
         state.before_snapshot()
 
     def vote_on_end(self) -> None:
-        """The first half of that. The other ranks may still wait for this one, as in DDP's ``join``."""
+        """Starts the vote announcing that this rank's loop has ended, without waiting for the result.
+
+        Other ranks may still be waiting for this rank, as in DDP's ``join``.
+        """
         self._last_vote()
         self._unread = self._own_vote()._replace(loop_ends=True)
         self.snapshots.take(self.step, None, self._unread)
 
     def wait_for_vote(self) -> None:
-        """Raises `UnevenLoop` if the last vote says so."""
+        """Waits for the pending vote. Raises `UnevenLoop` if the loop ended on only some ranks."""
         self._last_vote()
 
     def let_go_of_state(self) -> None:
-        """After the loop, so that the script can free its models. Only the next method may follow."""
+        """Drops references to the state after the loop, so that the script can free its models.
+
+        Only `postpone_newest_snapshot` may be called afterwards.
+        """
         self._voting, self._guard = self.snapshots.voting, None
         if self._voting:
             # A `while` loop ends right after a vote has begun, and the script may destroy the process group next.
@@ -354,7 +373,7 @@ class TrainingRun:
         del self.snapshots
 
     def postpone_newest_snapshot(self) -> None:
-        """Before another training opens: has that write this one's newest snapshot to the disk, and free its memory."""
+        """Arranges for this run's latest snapshot to be saved and freed when the next run opens."""
         if self._voting:
             self._voting.result()
         newest = self._memory.kept.confirmed
@@ -377,7 +396,7 @@ class TrainingRun:
             self.training.mark(self.step, has_ended=True)
 
     def stop(self, state: TrackedState) -> None:
-        """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
+        """Snapshots and checkpoints a state that has passed `check`, then exits if this rank received SIGTERM."""
         state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
         self._secure(state)
         if self._disk:
@@ -398,9 +417,10 @@ class TrainingRun:
         return self._disk.leave_to_last_save(self.step) if on_all_ranks(bool(self._memory.view(self.step))) else None
 
     def keep_until_exit(self, state: TrackedState) -> None:
-        """In place of `finish`, if the directory goes when the script ends: the hosts' memory is enough, if it can be.
+        """Keeps the final state in host memory only, if possible, instead of writing a checkpoint.
 
-        The disk gets the state later if another training needs that memory, or the job does not succeed.
+        Use it instead of `finish` when the directory is deleted at the end of the script. The state is still saved
+        later if another run needs the memory or the job does not succeed.
         """
         assert self._disk is not None
         if not on_all_ranks(not has_failed()):
@@ -455,27 +475,32 @@ class TrainingRun:
         return vote
 
     def _save_now(self, state: Callable[[], PackedState]) -> str:
-        """Returns why the write has failed, if it has."""
+        """Writes a checkpoint synchronously. Returns the error message, or an empty string if there was no error."""
         if self._disk is None:
             return ""
         with self._call.saving():
             error, self._saved_step = self._disk.write(self.step, state()), self.step
         if error and own_rank() == 0:
-            tell_user(f"step {self.step} is not saved, so a later run would go on from an earlier one: {error}")
+            tell_user(f"step {self.step} is not saved, so a later run would resume from an earlier step: {error}")
         return error
 
     # --- a loop with commits: the ranks have voted before the update ---------------------------------------
 
     def wait_for_earlier_saves(self) -> None:
-        """Before `meet` frees the memory of the training before, whose loop may have been left while it saved."""
+        """Waits for the previous run's checkpoint writes, as its loop may have been left during a save.
+
+        Call it before `meet`, which frees that run's memory.
+        """
         if self.training.first_step is None:
             wait_for_writes()
 
     def after_commit(self, state: CommittedState, *, may_change: bool) -> None:
-        """Saves if that is due, and tells the agent. If a rank has got SIGTERM, all ranks save, and that one ends.
+        """Saves a checkpoint if one is due, and reports the commit to the agent.
+
+        If any rank received SIGTERM, all ranks save and that rank exits.
 
         Args:
-            state: of the step that was counted last.
+            state: the state of the most recently counted step.
             may_change: whether the rest of the step may change the state, so that a save waits for `end_step`.
         """
         self.training.note_finished(self.step)
@@ -494,7 +519,7 @@ class TrainingRun:
             self.leave()
 
     def end_step(self, state: CommittedState, *, is_last: bool) -> None:
-        """After the script's code behind the commit: saves if that is still due, and takes a snapshot."""
+        """Saves a checkpoint if still due, and takes a snapshot. Call it after the script's post-commit code."""
         if self._save_is_due(self.step):
             self._save_copy(state)
         if self.step == self._secured or self.training.memory is None:
@@ -507,7 +532,10 @@ class TrainingRun:
             self.snapshots.take(self.step, state, Vote())
 
     def save_last_commit(self, state: CommittedState) -> None:
-        """Saves the result, also if a fault has interrupted its first save. Raises a CheckpointError if that fails."""
+        """Ensures that the final step is saved, even if a failure interrupted its first save.
+
+        Raises a CheckpointError if it can't be saved.
+        """
         self.snapshots.last_vote()
         if self.step and self._why_missing(state):
             self._save_copy(state)
@@ -530,7 +558,10 @@ class TrainingRun:
 
     @contextlib.contextmanager
     def saving_at_sigterm(self) -> Iterator[None]:
-        """Around the framework's loop. Raises a RuntimeError in a thread that can't get the signal."""
+        """Defers SIGTERM during a framework's loop, so that it can save first.
+
+        Raises a RuntimeError in a thread that can't install the signal handler.
+        """
         preempted()
         try:
             yield
@@ -541,13 +572,13 @@ class TrainingRun:
             self.leave()
 
     def must_save(self, step: int, saved_step: int = 0) -> bool:
-        """Whether the framework has to write a checkpoint: because that is due, or a rank has got SIGTERM."""
+        """Returns whether the framework must write a checkpoint, because one is due or a rank received SIGTERM."""
         self._saved_step = saved_step
         self.stops |= not on_all_ranks(not preempted())
         return self.stops or self._save_is_due(step)
 
     def after_save(self, step: int, directory: Path) -> None:
-        """Call it when this rank has written its part of a checkpoint."""
+        """Reports a framework's checkpoint as saved. Call it once this rank has written its part."""
         self._call.saved(step)
         if own_rank() == 0:
             report_save(directory, step)
@@ -566,19 +597,26 @@ class TrainingRun:
 
 def _uneven(ranks: str) -> UnevenLoop:
     return UnevenLoop(
-        f"the loop has ended on {ranks} of {world_size()} ranks, and the others make a further step: "
+        f"the loop has ended on {ranks} of {world_size()} ranks, but the others started another step: "
         "give all ranks the same number of batches, as a DistributedSampler does"
     )
 
 
 def has_got_sigterm() -> bool:
-    """From the first call on, SIGTERM does not end the process. Only the main thread can handle signals."""
+    """Returns whether this process received SIGTERM.
+
+    After the first call, SIGTERM no longer terminates the process. Outside the main thread, which alone can handle
+    signals, this only returns False.
+    """
     return threading.current_thread() is threading.main_thread() and preempted()
 
 
 @contextlib.contextmanager
 def explained() -> Iterator[None]:
-    """Without a wrapper, Python would end silently at a RestartAbort, and the job would be restarted."""
+    """Reports unrecoverable errors in the block to the agent, which ends the job.
+
+    Without a wrapper, Python would otherwise exit silently on RestartAbort, and the job would be restarted.
+    """
     try:
         yield
     except (Indivisible, StoreError) as error:

@@ -1,7 +1,8 @@
-"""Which training a `seamark.track` or ``call.live`` means. A job may have several: a sweep, folds, or a second stage.
+"""Identifies the training run that a `seamark.track` or ``call.live`` call refers to.
 
-After a fault, the script begins again and comes to each of these calls once more. A training is recognised by its
-place in the script and by its directory. Each process and the memory of each host have the list of the job's trainings.
+A job may have several runs, such as a sweep, folds or a second stage. After a failure, the script restarts and makes
+each of these calls again. A run is identified by its position in the script and by its directory. The list of the job's
+runs is kept in each process and in each host's memory.
 """
 
 from __future__ import annotations
@@ -27,24 +28,24 @@ from seamark._worker.notices import report_found, some, tell_user
 from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
 LIST = "trainings "
-"""With the rank behind it, the header in a host's memory with the `Known` trainings."""
+"""Name prefix of the per-rank area in host memory that stores the `Known` runs."""
 
 
 CallSite = tuple[int, int]
-"""The number of a wrapped call in the script, and the number of a training in it."""
+"""A run's position in the script: the index of the wrapped call, and the index of the run within that call."""
 
 
 class Training(NamedTuple):
-    """One training of a job.
+    """One training run of a job.
 
     Attributes:
-        number: counted from 0, in the order in which the trainings began.
-        place: where the script asks for it.
+        number: the run's index, from 0, in the order in which the runs started.
+        place: the run's position in the script.
         directory: the absolute path that the script has named; empty if none.
-        earlier_uses: how many earlier trainings of the job have named the same one.
-        first_step: the step at which this job has taken it up; None until that is known.
-        has_ended: whether its loop has come to the last step.
-        hosts: those that were checked for whether they share the directory.
+        earlier_uses: how many earlier runs of the job used the same directory.
+        first_step: the step at which this job started or resumed the run; None until known.
+        has_ended: whether the loop has reached its last step.
+        hosts: the hosts that were checked for shared access to the directory.
     """
 
     number: int
@@ -57,26 +58,26 @@ class Training(NamedTuple):
 
 
 class Known(NamedTuple):
-    """The trainings of a job. Of two lists, that with the higher revision is the newer one."""
+    """The versioned list of a job's runs. A higher revision is newer."""
 
     revision: int = 0
     trainings: tuple[Training, ...] = ()
     job: str = ""
-    """Describes this run of the job, and no other."""
+    """The unique label of this launch of the job."""
 
     def updated(self, training: Training) -> Known:
-        """The list with a new or changed training."""
+        """Returns the next revision of the list, with ``training`` added or replaced."""
         before, after = self.trainings[: training.number], self.trainings[training.number + 1 :]
         return Known(self.revision + 1, (*before, training, *after), self.job)
 
 
 def identify(known: Sequence[Training], place: CallSite, directories: Sequence[str]) -> Training:
-    """The training that the ranks mean, which may be a new one.
+    """Returns the known run that matches the call site and directories, or else a new run.
 
     Args:
-        known: the trainings that the job has begun.
-        place: where the script is.
-        directories: the absolute paths that the ranks have named; only an empty one if they have named none.
+        known: the runs that the job has started.
+        place: the current position in the script.
+        directories: the absolute paths that the ranks passed, or a single empty string if they passed none.
     """
     here = [other for other in known if other.place == place]
     candidates = [
@@ -94,37 +95,37 @@ def identify(known: Sequence[Training], place: CallSite, directories: Sequence[s
 
 @dataclass
 class _Registry:
-    """What outlives a wrapped call."""
+    """Process-wide data about runs, which outlives a wrapped call."""
 
     known: Known = field(default_factory=Known)
     random_numbers: dict[int, dict[str, Any]] = field(default_factory=dict)
-    """By training: the generators before its first ``build``."""
+    """Each run's RNG state from before its first ``build``."""
 
 
 _process = _Registry()
 
 
 def has_trainings() -> bool:
-    """Whether this process knows a training of its job."""
+    """Returns whether this process knows of any training run in its job."""
     return bool(_process.known.trainings)
 
 
 def remove_saved_states(directory: str) -> None:
-    """For a directory that Seamark has chosen itself, once no run needs it any more."""
+    """Deletes a checkpoint directory that Seamark chose itself, once no run needs it."""
     open_directory(directory).remove()
     report_found(directory, None)
 
 
 class OpenTraining:
-    """The training that the ranks ask for, and where its states are. All ranks make it together.
+    """Resolves the current run and locates its checkpoints and snapshots. Construct it on all ranks.
 
     Args:
         call: the name of the function that the script has called.
 
     Attributes:
-        number: as in `Training`.
-        directory: for its checkpoints; empty if none are written.
-        memory: its part of this host's memory; None if there is none.
+        number: the run's index in the job.
+        directory: the run's checkpoint directory; empty if it writes no checkpoints.
+        memory: the run's part of host memory; None if unavailable.
 
     Raises:
         WrongDirectory: the ranks name a bucket that can't be used or different directories, or another running job
@@ -165,14 +166,14 @@ class OpenTraining:
             )
             if not is_as_named:
                 tell_user(
-                    f"after a restart, {call} got another directory than before. Its state stays in "
+                    f"after a restart, {call} got a different directory than before. Its state stays in "
                     f"{self.directory or 'memory only'}, where a later run won't look: name a directory that stays "
                     "the same"
                 )
             if self._is_new and training.earlier_uses:
                 tell_user(
-                    f"an earlier training of this job has used {given[0]}, so {call} begins another one, which "
-                    f"is saved in {self.directory}. To continue a training, use the same object again"
+                    f"an earlier training run of this job has used {given[0]}, so {call} begins another one, which "
+                    f"is saved in {self.directory}. To continue the earlier run, use the same object again"
                 )
         self._known, self._training = known, training
         self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
@@ -185,7 +186,10 @@ class OpenTraining:
                 self._write_finished(Finished.header(steps))
 
     def noted_steps(self, *, of_host: bool = False) -> int:
-        """What this rank has noted last. Without that, or if asked for, the most that a rank of this host has; or 0."""
+        """Returns the number of completed steps that this rank last recorded in host memory.
+
+        If it has no record, or ``of_host`` is set, returns the maximum over this host's ranks, or 0.
+        """
         own = self._finished.read_header() if self._finished and not of_host else b""
         return Finished.decode(own).steps if own else max((note.steps for note in self._notes_of_host()), default=0)
 
@@ -198,7 +202,7 @@ class OpenTraining:
         return [*map(Finished.decode, self.memory.headers(FINISHED) if self.memory else ())]
 
     def begin(self) -> None:
-        """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
+        """Registers the run. Call it after a collective, which proves that rank 0 accepted the directory."""
         open_directory(self.directory).lock(self._known.job, is_checked=False)
         if self.directory:
             SaveNotes(self.memory, own_rank()).order(urls.absolute(self.directory), self._on_rank_0, self._known.job)
@@ -210,7 +214,10 @@ class OpenTraining:
             self._free_memory()
 
     def _check_hosts(self) -> None:
-        """Names the hosts that don't see the directory of rank 0. Ranks can pass parts on, so the training goes on."""
+        """Warns about hosts that can't see rank 0's directory.
+
+        Training continues, because ranks can send each other checkpoint parts.
+        """
         hosts = tuple(dict.fromkeys(self._hosts))
         if len(hosts) == 1 or set(hosts) <= set(self._training.hosts) or store_at(self.directory):
             return
@@ -229,7 +236,7 @@ class OpenTraining:
             )
 
     def mark(self, step: int, *, has_ended: bool) -> None:
-        """Notes how far the training is."""
+        """Records whether the run has ended and, on the first call, the step at which it started."""
         first_step = step if self.first_step is None else self.first_step
         training = self._training._replace(first_step=first_step, has_ended=has_ended)
         if training != self._training:
@@ -238,23 +245,23 @@ class OpenTraining:
 
     @property
     def first_step(self) -> int | None:
-        """The step at which this job has taken up the training; None until `mark` was called."""
+        """The step at which this job started or resumed the run; None until `mark` is called."""
         return self._training.first_step
 
     @property
     def has_ended(self) -> bool:
-        """Whether its loop has come to the last step."""
+        """Whether the run's loop has reached its last step."""
         return self._training.has_ended
 
     def repeat_random_numbers(self) -> None:
-        """Gives ``build`` the generators that it had at its first call. The script may have seeded them only once."""
+        """Restores the RNG state of the first ``build`` call, since the script may seed only once."""
         put_back_random_numbers(_process.random_numbers.setdefault(self.number, get_random_numbers()))
 
     def _memory_of(self, training: Training) -> HostMemory | None:
         return self._host_memory and self._host_memory.within(str(training.number))
 
     def _free_memory(self) -> None:
-        """Removes the states of earlier trainings that a restart does not need, or finds on the disk.
+        """Frees the snapshots of earlier runs that a restart does not need or can load from a checkpoint.
 
         A loop that was left early has not saved its last step, so a restart would repeat many without its snapshots.
         """

@@ -7,5 +7,5 @@ transfers   the process that talks to a bucket, with the ``credentials`` of its 
 locations   finds out whether a path or URL is object storage
 chunks      a large file as several objects and a manifest
 saves       the rules: which saves are complete, and which may be deleted
-archive     the saves of one training, and the job that owns them
+archive     the checkpoints of one run, and the job that owns them
 """

@@ -1,9 +1,9 @@
-"""The saves of one training in a store, and the job that owns them.
+"""Manages one run's checkpoints in an object store, and tracks which job owns them.
 
-A job takes over by creating ``owner-N`` with the next number, which only one job can do. Then it lists the manifests,
-and writes their names to ``owner-N.JOB.json``. A manifest of an earlier job counts only if it is among these, so one
-that arrives late publishes nothing. And a job deletes only what a listing with itself as the owner shows to be
-superseded.
+A job takes ownership by creating ``owner-N`` with the next number, which only one job can do. It then lists the
+manifests and writes their names to ``owner-N.JOB.json``. An earlier job's manifest is valid only if it is in that list,
+so a late upload publishes nothing. A job deletes only files that are superseded according to a listing in which it is
+still the owner.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ OWNER = re.compile(r"owner-(\d{6})(?:\.(\w+)\.json)?")
 CHUNKS = "chunks"
 
 JOBS: dict[str, str] = {}
-"""By location, the label of the job for which this process writes there."""
+"""Maps each location to the label of the job on whose behalf this process writes there."""
 
 
 class TakenOver(StoreError):
-    """A newer job owns the saves."""
+    """A newer job has taken ownership of the checkpoint location."""
 
 
 class Archive:
@@ -42,7 +42,7 @@ class Archive:
     # --- the owner -----------------------------------------------------------------------------------------
 
     def take_over(self) -> None:
-        """Makes the job in `JOBS` the owner, without waiting for the one before, whose machine may be gone."""
+        """Makes the job in `JOBS` the owner, without waiting for the previous owner, whose machine may be gone."""
         number = 1 + max(_owners(self.store.listing().objects), default=0)
         while True:
             with contextlib.suppress(FileExistsError):
@@ -53,7 +53,10 @@ class Archive:
         self.store.put(f"owner-{number:06d}.{self._token()}.json", msgspec.json.encode(names))
 
     def check_owner(self, names: Collection[str] | None = None) -> int:
-        """The number of this job. Raises a `StoreError` if it is not the owner by this listing, or by a new one."""
+        """Returns this job's owner number, or raises a `StoreError` if it is not the owner.
+
+        Uses the listing ``names`` if given, and lists the store otherwise.
+        """
         owners = _owners(self.store.listing().objects if names is None else names)
         if not owners:
             raise StoreError(f"{self.store.location} does not exist any more")
@@ -68,7 +71,7 @@ class Archive:
     # --- reading -------------------------------------------------------------------------------------------
 
     def published(self, objects: dict[str, float] | None = None) -> dict[Upload, float]:
-        """The valid manifests in this listing or a new one, with their times."""
+        """Returns the uploads with a valid manifest and their times, from ``objects`` or from a new listing."""
         objects = self.store.listing().objects if objects is None else objects
         number, token = max((owner for owner in _owners(objects).items() if owner[1]), default=(0, ""))
         if (key := f"owner-{number:06d}.{token}.json") not in self._inherited and number:
@@ -80,24 +83,27 @@ class Archive:
         return {each: at for each, at in found if each.owner >= number or str(each) in self._inherited[key]}
 
     def open(self, upload: Upload) -> ChunkedFile:
-        """Reads a manifest. Raises ``DamagedObject``."""
+        """Opens an uploaded file by reading its manifest. Raises ``DamagedObject`` if that is missing or invalid."""
         return ChunkedFile(self.store, f"{upload}.json", f"{CHUNKS}/{upload}")
 
     def begun(self) -> list[Upload]:
-        """The files that have chunks."""
+        """Returns the uploads that have any chunks, whether published or not."""
         return [*filter(None, map(Upload.named, self.store.listing(CHUNKS).folders))]
 
     # --- writing -------------------------------------------------------------------------------------------
 
     def new_upload(self, kind: str, step: int, attempt: str, part: str, parts: int) -> Upload:
-        """The name for a file of this job."""
+        """Returns a unique name for a file that this job is about to upload."""
         unique = f"{time.time_ns() // 10**6:012x}{secrets.token_hex(2)}"
         return Upload(kind, step, re.sub(r"\W", "_", attempt), part, parts, self.check_owner(), unique)
 
     def publish(
         self, upload: Upload, header: bytes, pieces: Iterable[Piece], kept: int, check: Callable[[], object] = bool
     ) -> None:
-        """Writes a file, and then its manifest unless ``check`` raises. If that completes a save, old ones go."""
+        """Uploads a file, and then its manifest unless ``check`` raises.
+
+        If this completes a checkpoint, superseded checkpoints are deleted.
+        """
         manifest = chunks.upload(self.store, f"{CHUNKS}/{upload}", header, pieces)
         check()
         self.check_owner()
@@ -117,7 +123,7 @@ class Archive:
 
 
 def _owners(names: Iterable[str]) -> dict[int, str]:
-    """By number, the token of each job; empty while it takes over."""
+    """Maps each owner number to its job's token, which is empty while the job is still taking over."""
     return {int(found[1]): found[2] or "" for found in map(OWNER.fullmatch, sorted(names)) if found}
 
 

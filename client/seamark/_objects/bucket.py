@@ -1,6 +1,6 @@
-"""A bucket of S3, Google Cloud Storage or Azure, reached through the process of ``transfers``.
+"""Access to an S3, Google Cloud Storage or Azure bucket through the helper process in ``transfers``.
 
-obstore must not run in a rank: a process that is forked after its first request hangs in its own, and a script's
+obstore must not run in a rank: it hangs in a process that was forked after the parent's first request, and the script's
 DataLoader workers may use obstore too. Each request has its own socket, so threads and interrupts need no lock.
 """
 
@@ -22,18 +22,18 @@ from seamark._base.environment import VERIFY_RUN, WORKER
 from seamark._objects.store import Listing, ObjectStore, StoreError
 
 HEAD = struct.Struct("<QQ")
-"""Each message has the sizes of its JSON and its data, and then these two."""
+"""The message header: the sizes of the JSON and of the data that follow it."""
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""Schedulers send them to each process of a job, and mean the ranks."""
+"""Signals blocked in the helper. Schedulers send them to every process of a job, but they are meant for the ranks."""
 LONGEST_REQUEST, LONGEST_TRANSFER = 15.0, 600.0
-"""Seconds for one try, without and with a large object."""
+"""Timeouts in seconds for one try of a small request, and of a large transfer."""
 LARGE = 1 << 20
 
 _helpers: list[socket.socket] = []
 
 
 class BucketRequest(msgspec.Struct):
-    """What the process has to do. Its answer is the name of an error and its text; both are empty after a success."""
+    """A request to the transfer process. The reply has an error's name and message, both empty on success."""
 
     action: str
     url: str
@@ -43,7 +43,7 @@ class BucketRequest(msgspec.Struct):
 
 
 class Bucket(ObjectStore):
-    """The objects below a URL."""
+    """An object store for an ``s3://``, ``gs://`` or ``az://`` URL."""
 
     def listing(self, folder: str = "") -> Listing:
         return msgspec.json.decode(self._begin("list", [folder])(), type=Listing)
@@ -81,7 +81,7 @@ class Bucket(ObjectStore):
                         raise StoreError(f"{failure}: there is no answer")
                 answer, data = receive(connection.socket, into)
             except ConnectionError:
-                raise StoreError(f"{failure}: the process for transfers has ended") from None
+                raise StoreError(f"{failure}: the transfer process has exited") from None
             kind, text = msgspec.json.decode(answer)
             if kind:
                 raise {"missing": FileNotFoundError, "exists": FileExistsError}.get(kind, StoreError)(
@@ -93,7 +93,7 @@ class Bucket(ObjectStore):
 
 
 class _Connection:
-    """The socket of one request. When it is freed, the process stops repeating that request."""
+    """The socket of one request. Once it is garbage collected, the transfer process stops retrying the request."""
 
     def __init__(self) -> None:
         self.socket, other = socket.socketpair()
@@ -136,20 +136,20 @@ os.register_at_fork(after_in_child=_leave_helpers)
 
 
 def has_input(connection: socket.socket, seconds: float) -> bool:
-    """Waits at most so long for data, or for the other side to close."""
+    """Waits up to ``seconds``, and returns whether data has arrived or the peer has closed the connection."""
     (poll := select.poll()).register(connection, select.POLLIN)
     return bool(poll.poll(1_000 * seconds))
 
 
 def send(connection: socket.socket, message: object, pieces: Sequence[bytes | memoryview] = ()) -> None:
-    """Sends a message. The keeper sees the progress of a last save by its calls of write(2)."""
+    """Sends a message using write(2), by which the fork server tracks the progress of an emergency checkpoint."""
     text = msgspec.json.encode(message)
     with open(connection.fileno(), "wb", closefd=False) as file:
         file.writelines([HEAD.pack(len(text), sum(map(len, pieces))), text, *pieces])
 
 
 def receive(connection: socket.socket, into: memoryview | None = None) -> tuple[bytes, bytearray | memoryview]:
-    """The JSON and the data of a message. Raises a ConnectionError if it is cut off."""
+    """Receives a message and returns its JSON and data. Raises a ConnectionError if it is truncated."""
 
     def filled(buffer: bytearray | memoryview) -> bytearray | memoryview:
         rest = memoryview(buffer)

@@ -1,4 +1,4 @@
-"""A large file as objects of a few megabytes, and the manifest that has their checksums. It is a stored format.
+"""Stores a large file as objects of a few megabytes, plus a manifest of their checksums. This format is persisted.
 
 Unlike the parts of a multipart upload, the chunks that a killed job leaves can be listed and deleted everywhere.
 """
@@ -54,10 +54,10 @@ def upload(store: ObjectStore, folder: str, header: bytes, pieces: Iterable[Piec
 
 
 class ChunkedFile:
-    """Reads such a file. Its data takes memory only where it has been fetched.
+    """Lazily reads a file that is stored as chunks. Only fetched chunks use memory.
 
     Attributes:
-        on_progress: gets the size of each chunk that has arrived.
+        on_progress: called with the size of each downloaded chunk.
     """
 
     def __init__(self, store: ObjectStore, manifest: str, folder: str) -> None:
@@ -66,11 +66,11 @@ class ChunkedFile:
         try:
             self._manifest = found = msgspec.json.decode(store.get(manifest), type=ChunkManifest)
         except (FileNotFoundError, msgspec.DecodeError) as error:
-            raise DamagedObject(f"{store.location}/{manifest} is no valid manifest ({error})") from None
+            raise DamagedObject(f"{store.location}/{manifest} is not a valid manifest ({error})") from None
         if found.format != 1:
             raise StoreError(f"{store.location}/{manifest} has format {found.format}: upgrade Seamark to read it")
         if min(found.size, found.chunk_size - 1) < 0 or len(found.chunks) != -(-found.size // found.chunk_size):
-            raise DamagedObject(f"{store.location}/{manifest} is no valid manifest (its sizes don't fit)")
+            raise DamagedObject(f"{store.location}/{manifest} is not a valid manifest (its sizes are inconsistent)")
         self.size = found.size
         self._memory = mmap.mmap(-1, self.size or 1, mmap.MAP_PRIVATE | MAP_NORESERVE)
         # DataLoader workers that start meanwhile would keep this memory for as long as they live.
@@ -84,7 +84,7 @@ class ChunkedFile:
         return bytes(self._checked(HEADER, self._store.begin_get(f"{self._folder}/{HEADER}"), self._manifest.header))
 
     def fetch(self, offset: int, size: int) -> None:
-        """Makes these bytes of ``data`` valid."""
+        """Downloads and verifies the chunks that cover a byte range of ``data``."""
         length, waiting = self._manifest.chunk_size, deque[tuple[int, Any]]()
 
         def finish(number: int, wait: Callable[[], Any]) -> None:
@@ -101,7 +101,10 @@ class ChunkedFile:
             finish(*waiting.popleft())
 
     def fetch_ahead(self, offset: int, size: int) -> None:
-        """Like `fetch`. If that needs a request, the next chunks come with it, because small tensors follow."""
+        """Downloads a byte range like `fetch`.
+
+        On a miss it also prefetches the next chunks, as small tensors follow.
+        """
         length = self._manifest.chunk_size
         if not self._fetched.issuperset(range(offset // length, -(-(offset + size) // length))):
             self.fetch(offset, size + (IN_FLIGHT - 1) * length)
@@ -114,7 +117,7 @@ class ChunkedFile:
             self._fetched.remove(number)
 
     def verify(self) -> None:
-        """Reads all of it, in little memory."""
+        """Downloads the whole file and verifies its checksums, keeping only a few chunks in memory."""
         self.header()
         for offset in range(0, self.size, step := IN_FLIGHT * self._manifest.chunk_size):
             self.fetch(offset, step)

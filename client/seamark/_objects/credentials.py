@@ -19,12 +19,12 @@ SECRET = re.compile("KEY|SECRET|TOKEN|SAS|PASSWORD|CONNECTION_STRING")
 
 
 def variables_in(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables that configure the access to a bucket."""
+    """Returns the environment variables that configure access to a bucket."""
     return {name: value for name, value in environ.items() if name.startswith(PREFIXES)}
 
 
 def options_for(scheme: str) -> dict[str, Any]:
-    """The arguments of ``obstore.store.from_url`` for what obstore does not find by itself."""
+    """Returns keyword arguments for ``obstore.store.from_url``, with the settings that obstore does not discover."""
     return _for_aws() if scheme == "s3" else _for_azure() if scheme == "az" else {}
 
 
@@ -61,7 +61,7 @@ def _for_azure() -> dict[str, Any]:
 
 
 def without_secrets(text: str, environ: Mapping[str, str]) -> str:
-    """An error of a service, without the queries of URLs and the body of the answer, which may repeat a key."""
+    """Redacts a storage service's error message, including URL queries and the response body, which may echo a key."""
     code = re.search(r"<Code>(\w+)</Code>", text)
     text = re.sub(r"(?<=://)[^/\s]*@|\?\S*", "", re.split(r"[<\n\ufeff]", text)[0]).strip(" :")
     for name, value in variables_in(environ).items():

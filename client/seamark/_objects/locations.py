@@ -20,14 +20,17 @@ OF_FILES = re.compile(r"step_\d+\.done|shard-[-\d]+|snapshot_\d+_\w{16}|rank-\d+
 
 
 def problem_with(location: str) -> str:
-    """Why checkpoints can't go to a URL; empty if they can, or if it is a path. The text has no secret of the URL."""
+    """Returns why a URL can't be used for checkpoints, or an empty string for a usable URL or a path.
+
+    The message never includes secrets from the URL.
+    """
     if not urls.is_url(location):
         return ""
     scheme, _, rest = urls.absolute(location).partition("://")
     if scheme not in SCHEMES:
         return f"{scheme}://... is not supported: name a directory, or a bucket with s3://, gs:// or az://"
     if not re.fullmatch(r"[\w.-]+(/[^?#]*)?", rest) or {".", ".."} & set(rest.split("/")):
-        return f"write the URL as {scheme}://BUCKET/FOLDER. Credentials belong in variables or a profile"
+        return f"write the URL as {scheme}://BUCKET/FOLDER. Credentials belong in environment variables or a profile"
     if importlib.util.find_spec("obstore") is None:
         return f"{scheme}://... needs Seamark's extra [buckets]. Install it with: pip install obstore boto3"
     return ""
@@ -53,7 +56,7 @@ def store_at(location: str, patience: float = PATIENCE) -> ObjectStore | None:
 
 
 def any_store(location: str, patience: float = PATIENCE) -> ObjectStore:
-    """A store that lists and writes small files, also in an ordinary directory."""
+    """Returns a store for listing and writing small files at ``location``, even if it is an ordinary directory."""
     return store_at(location, patience) or Mount(os.path.abspath(location))
 
 

@@ -1,4 +1,4 @@
-"""A bucket that is mounted as a file system, or the copy of one on a disk."""
+"""Access to a bucket that is mounted as a file system, or to a copy of a bucket on a disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from seamark._objects.store import Listing, ObjectStore, StoreError
 
 DRIVERS = re.compile("rclone|gcsfuse|s3fs|goofys|geesefs|blobfuse|mountpoint-s3")
 CACHING_DRIVERS = ("rclone", "geesefs")
-"""The others have uploaded a file when ``close`` returns."""
+"""The drivers that may have a write-back cache. The others have uploaded a file by the time ``close`` returns."""
 
 
 def driver_of(path: str, mounts: str) -> str:
@@ -31,14 +31,14 @@ def driver_of(path: str, mounts: str) -> str:
 
 
 def driver_at(path: str) -> str:
-    """`driver_of` for a path on this host."""
+    """Returns the driver that has mounted a bucket at ``path`` on this host; empty for other file systems."""
     with contextlib.suppress(OSError):
         return driver_of(os.path.realpath(path), os.fsdecode(Path("/proc/self/mounts").read_bytes()))
     return ""
 
 
 class Mount(ObjectStore):
-    """Writes each file once from front to back, which every driver supports."""
+    """An object store on a mounted bucket. Each file is written once and sequentially, which every driver supports."""
 
     @functools.cached_property
     def has_write_back_cache(self) -> bool:

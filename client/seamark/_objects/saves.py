@@ -1,4 +1,4 @@
-"""Which saves in a store are complete, and which may be deleted. These rules are pure, and need only the names."""
+"""Pure rules that decide, from object names alone, which checkpoints are complete and which may be deleted."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ PIN = re.compile(r"step_(\d{8,})\.keep")
 
 
 class Upload(NamedTuple):
-    """One file of a save. Its manifest is ``NAME.json``, and its chunks are in ``chunks/NAME``.
+    """One file of a checkpoint. Its manifest is ``NAME.json``, and its chunks are in ``chunks/NAME``.
 
     Attributes:
         kind: "step" for a part of a checkpoint, or "snapshot" for a rank's share of an emergency checkpoint.
         attempt: is equal in the files that belong together.
         part, parts: which file it is, and how many the save has.
         owner: the number of the job that has written it.
-        id: begins with the time, and makes the name new.
+        id: a suffix that starts with a timestamp and makes the name unique.
     """
 
     kind: str
@@ -33,7 +33,7 @@ class Upload(NamedTuple):
 
     @classmethod
     def named(cls, name: str) -> Upload | None:
-        """None if Seamark writes no such name."""
+        """Parses an upload's name. Returns None if it is not in Seamark's format."""
         found = NAME.fullmatch(name)
         return found and cls(found[1], int(found[2]), found[3], found[4], int(found[5]), int(found[6]), found[7])
 
@@ -42,7 +42,7 @@ class Upload(NamedTuple):
 
 
 def grouped(uploads: Iterable[Upload]) -> list[list[Upload]]:
-    """The files of each save, the newest save first."""
+    """Groups files by checkpoint, newest checkpoint first."""
     saves = defaultdict[object, list[Upload]](list)
     for each in sorted(uploads, key=lambda each: (each.step, each.owner, each.id), reverse=True):
         saves[each.kind, each.step, each.attempt, each.parts].append(each)
@@ -78,5 +78,5 @@ def pinned_steps(names: Iterable[str]) -> set[int]:
 
 
 def is_pin_due(times: Mapping[str, float], hours: float, now: float) -> bool:
-    """Whether no `PIN` among these files is younger than so many hours."""
+    """Returns whether none of the files in ``times`` is a `PIN` from the last ``hours`` hours."""
     return all(now - at >= 3_600 * hours for name, at in times.items() if PIN.fullmatch(name))

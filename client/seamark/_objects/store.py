@@ -1,4 +1,4 @@
-"""What a bucket and a mount both offer."""
+"""The object store interface, which buckets and mounted buckets implement."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 PATIENCE = 120.0
-"""Seconds for which a request is repeated while the service is away or busy."""
+"""Seconds for which a request is retried while the service is unavailable or busy."""
 
 
 class StoreError(OSError):
-    """A request has failed, so nothing is known about the objects. The text names the place and the cause."""
+    """A storage request failed, so the state of the objects is unknown. The message gives the location and cause."""
 
 
 class Listing(NamedTuple):
@@ -22,9 +22,10 @@ class Listing(NamedTuple):
 
 
 class ObjectStore(abc.ABC):
-    """The objects below a URL or a path. A missing one raises FileNotFoundError, and any other failure `StoreError`.
+    """Reads and writes the objects under a URL or a path.
 
-    The methods that begin a transfer return the function that waits for it, so one thread can have several under way.
+    A missing object raises FileNotFoundError, and any other failure raises `StoreError`. Methods that start a transfer
+    return a function that waits for it, so one thread can have several transfers in flight.
 
     Attributes:
         is_cancelled: if it returns True, a wait ends with an error.
@@ -53,15 +54,21 @@ class ObjectStore(abc.ABC):
     def begin_put(
         self, key: str, pieces: Sequence[bytes | memoryview], *, only_new: bool = False
     ) -> Callable[[], object]:
-        """The pieces may change once this has returned. With ``only_new``, an existing key raises FileExistsError."""
+        """Starts writing an object, and returns a function that waits for the write.
+
+        ``pieces`` may be modified once this method returns. With ``only_new``, an existing key raises FileExistsError.
+        """
 
     @abc.abstractmethod
     def begin_get(self, key: str, into: memoryview | None = None) -> Callable[[], bytearray | memoryview]:
-        """The result is ``into`` if the object has that size."""
+        """Starts reading an object, and returns a function that waits for the data.
+
+        The data is read into ``into`` if the sizes match.
+        """
 
     @abc.abstractmethod
     def delete(self, keys: Sequence[str]) -> None:
-        """Deletes those of the objects that exist."""
+        """Deletes the objects at ``keys``, ignoring missing ones."""
 
     def put(self, key: str, data: bytes = b"", *, only_new: bool = False) -> None:
         """Writes a small object."""
@@ -72,7 +79,7 @@ class ObjectStore(abc.ABC):
         return bytes(self.begin_get(key)())
 
     def delete_folder(self, folder: str = "") -> None:
-        """Deletes all below a folder. Its own objects go first, so that no manifest outlives its data."""
+        """Deletes a folder recursively. Top-level objects are deleted first, so that no manifest outlives its data."""
         found, prefix = self.listing(folder), folder and f"{folder}/"
         self.delete([prefix + name for name in found.objects])
         for inner in found.folders:

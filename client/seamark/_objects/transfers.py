@@ -1,4 +1,7 @@
-"""The program that makes the requests of ``bucket`` with obstore. Its input is a socket that brings one for each."""
+"""The helper process that performs the requests of ``bucket`` with obstore.
+
+Its stdin is a socket over which it receives a separate socket for each request.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from seamark._objects.store import Listing
 
 TRANSIENT = re.compile(r"status code: (5\d\d|408|409|429)|RequestTimeout|HTTP error|error decoding|body error")
 ADVICE = {
-    "40[13] |credential|token|privileges": "Check the credentials, which must allow to list, read, write and delete",
+    "40[13] |credential|token|privileges": "Check the credentials, which need list, read, write and delete access",
     "NoSuchBucket|ContainerNotFound": "Create the bucket, or correct its name",
     "redirect|AuthorizationHeaderMalformed": "Set AWS_REGION to the region of the bucket",
     "error sending request": "The service does not answer: check its address and the network",

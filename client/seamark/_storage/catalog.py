@@ -1,4 +1,4 @@
-"""Finds and reads the saved steps below a path or a URL, without ranks. It changes nothing, and runs no saved code."""
+"""Finds and reads the checkpoints under a path or URL without any ranks. It is read-only and runs no saved code."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from seamark.checkpointing.marks import CheckpointError
 OF_A_SAVE = re.compile(r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|(step|snapshot)_\d+\..*\.json")
 OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|.*\.removed)|(loop|trainer|training)-\d+$")
 DEEPEST, MOST_FOLDERS = 2, 200
-"""The search enters so many levels of the user's own folders, and so many folders in each."""
+"""Limits on searching the user's own folders: the maximum depth, and the maximum number of subfolders of each."""
 
 
 class SavedStep(NamedTuple):
-    """A step of the training in ``directory``, with its bytes and its Unix time."""
+    """A checkpoint of the run in ``directory``, with its size in bytes and the Unix time at which it was saved."""
 
     directory: str
     step: int
@@ -41,7 +41,10 @@ class SavedStep(NamedTuple):
 
 
 def trainings_in(location: str, depth: int = 0) -> Iterator[str]:
-    """The directories with saves. Raises an OSError if the location, or a folder of Seamark, can't be listed."""
+    """Yields the checkpoint directories under ``location``.
+
+    Raises an OSError if the location, or one of Seamark's folders, can't be listed.
+    """
     found = any_store(location, 10.0).listing()
     if any(map(OF_A_SAVE.fullmatch, (*found.objects, *found.folders))):
         yield location
@@ -57,7 +60,7 @@ def trainings_in(location: str, depth: int = 0) -> Iterator[str]:
 
 
 def steps_in(location: str) -> Iterator[SavedStep]:
-    """The steps of one training, the oldest first."""
+    """Yields the checkpoints of one run, oldest first."""
     directory = open_directory(location)
     files, pinned = list(directory.files()), directory.pinned()
     for step, is_snapshot in sorted({file[:2] for file in files}):
@@ -76,16 +79,16 @@ def steps_in(location: str) -> Iterator[SavedStep]:
 
 
 class StepContents:
-    """The states of a complete step, one for each part or rank. Use a tensor only inside of `reading`.
+    """The contents of a complete checkpoint, with one state per part or rank. Access tensors only within `reading`.
 
     Raises:
-        CheckpointError: it is damaged, or is not there any more.
+        CheckpointError: the checkpoint is corrupt or no longer exists.
     """
 
     def __init__(self, saved: SavedStep, on_progress: Callable[[int], object] = bool) -> None:
         self._saved, self._files = saved, list[ChunkedFile]()
         self._contents: dict[int, tuple[Content, torch.Tensor]] = {}
-        """For a last save: by its address, the checksum and the bytes of each tensor."""
+        """For an emergency checkpoint, each tensor's checksum and bytes, keyed by its address."""
         directory = open_directory(saved.directory)
         self.states = list((self._of_snapshot if saved.is_emergency else self._of_checkpoint)(directory))
         if not self.states:
@@ -108,7 +111,7 @@ class StepContents:
             file.release(offset + tensor.nbytes)
 
     def verify(self) -> None:
-        """Compares all checksums."""
+        """Verifies the checkpoint's checksums, and raises a CheckpointError on a mismatch."""
         with _as_checkpoint_error():
             for file in self._files if not self._contents else ():
                 file.verify()

@@ -1,4 +1,4 @@
-"""Joins the shards of a saved model, and writes its whole weights under the names of its ``state_dict``."""
+"""Merges the shards of a saved model and exports the full weights under their ``state_dict`` keys."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ STATE_DICTS, SAFETENSORS = (".pt", ".pth", ".bin"), ".safetensors"
 
 
 class ShardedWeight(NamedTuple):
-    """The whole shape of a tensor, and its saved pieces with their offsets."""
+    """A tensor's full shape, and its saved shards with their offsets."""
 
     shape: list[int]
     pieces: list[tuple[tuple[int, ...], torch.Tensor]]
 
     @property
     def size(self) -> int:
-        """The bytes of the whole tensor."""
+        """The size of the full tensor in bytes."""
         return math.prod(self.shape) * int(self.pieces[0][1].itemsize)
 
 
 def models_in(contents: StepContents) -> list[str]:
-    """The names that the script has for its models."""
+    """Returns the names of the models in a checkpoint, as the script named them."""
     keys = (key for state in contents.states if isinstance(state, dict) for key in state)
     return list(dict.fromkeys(key.removesuffix(BUFFERS) for key in map(str, keys) if key.endswith(BUFFERS)))
 
 
 class SavedModel:
-    """One model of a step.
+    """One model in a checkpoint.
 
     Attributes:
         weights: its parameters and persistent buffers.
-        tied: by each further name of a tensor, its name among these.
+        tied: maps each alias of a tied weight to its key in ``weights``.
         warnings: what the export lacks.
 
     Raises:
-        CheckpointError: it can't be joined.
+        CheckpointError: the model's shards can't be merged.
     """
 
     def __init__(self, contents: StepContents, name: str) -> None:
@@ -72,7 +72,9 @@ class SavedModel:
         described = json.loads(own.get("objects", "{}"))
         facts, shapes = described.get("models", {}).get(name, {}), described.get("parameters", {})
         if facts.get("sharded buffers"):
-            raise CheckpointError(f"{name} has sharded buffers, whose places in the whole ones are not saved")
+            raise CheckpointError(
+                f"{name} has sharded buffers, which can't be merged because their offsets were not saved"
+            )
         self._warn(state, name, facts)
 
         def public(key: str) -> str:
@@ -104,12 +106,15 @@ class SavedModel:
                 "this state does not say which weights are tied or frozen: load the export with strict=False"
             )
         if any(str(key).startswith(f"{name}.") and key.endswith("_extra_state") for key in state):
-            self.warnings.add("the export lacks the extra state of modules, which is no tensor")
+            self.warnings.add("the export lacks the extra state of modules, which is not a tensor")
         if any(node[0] == "tensor" and node[4] for node in own.get("variables", {}).get("nodes", ())):
             self.warnings.add("the export lacks the trained tensors that the script has made inside of its loop")
 
     def joined(self, name: str, make: Callable[[ShardedWeight], torch.Tensor]) -> torch.Tensor:
-        """Fills the tensor that ``make`` returns. Raises a CheckpointError unless the pieces cover it exactly."""
+        """Merges the shards of weight ``name`` into a tensor allocated by ``make``.
+
+        Raises a CheckpointError unless the shards cover the tensor exactly.
+        """
         weight, count = self.weights[name], 0
         whole, seen = make(weight), dict[tuple[int, ...], object]()
         for offset, piece in {(at, each.data_ptr()): (at, each) for at, each in weight.pieces if each.numel()}.values():
@@ -128,7 +133,7 @@ class SavedModel:
 
 
 def export(model: SavedModel, output: Path, shard_bytes: int, on_progress: Callable[[int], object]) -> None:
-    """Writes one file, or a directory of safetensors as transformers reads it. No existing file is replaced."""
+    """Exports a model to one file, or to a safetensors directory for transformers. Never overwrites a file."""
     is_one_file = output.suffix in (*STATE_DICTS, SAFETENSORS)
     folder = output.parent if is_one_file else output
     files = {output.name: list(model.weights)} if is_one_file else _shards_of(model.weights, shard_bytes)
@@ -156,7 +161,7 @@ def export(model: SavedModel, output: Path, shard_bytes: int, on_progress: Calla
 def _whole_tensors(
     model: SavedModel, names: list[str], scratch: str, on_progress: Callable[[int], object]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """With ``scratch``, the tensors lie in files of that directory, so that they need no memory."""
+    """Yields the merged tensors by name. With ``scratch``, they are backed by files there to save memory."""
 
     def make(weight: ShardedWeight) -> torch.Tensor:
         dtype = weight.pieces[0][1].dtype

@@ -1,6 +1,6 @@
-"""What the memory and the disk both offer to the engine. ``test_storages.py`` runs the same tests on them.
+"""The interface that the memory and disk backends implement. ``test_storages.py`` runs the same tests on both.
 
-Another place for checkpoints needs no new `Storage`: it is a ``StateDirectory`` or an ``ObjectStore``.
+To add a checkpoint destination, implement a ``StateDirectory`` or an ``ObjectStore`` rather than a new `Storage`.
 """
 
 from __future__ import annotations
@@ -12,24 +12,27 @@ from seamark._state.schema import KEYS, PackedState
 from seamark._state.state_dicts import copied
 
 Template = Callable[[], Mapping[str, Any]]
-"""Returns the packed state of the new objects. It is only needed to divide a saved model in another way."""
+"""Returns the packed state of the newly created objects. It is only needed to reshard a saved model."""
 
 
 class Found(NamedTuple):
-    """A packed state, and where it is from, as in ``Call.state_source``.
+    """A restored packed state, with its step and its source (see ``Call.state_source``).
 
-    Its tensors may be views of a slot or a file, which are only good until the next write.
+    Its tensors may be views of a staging buffer or a file, and are then valid only until the next write.
     """
 
     step: int
     state: PackedState
     source: str
     snapshot_ranks: int = 0
-    """The number of ranks that have taken the snapshot; 0 if the state is none."""
+    """The world size at which the snapshot was taken; 0 if the state is not a snapshot."""
 
     @property
     def is_snapshot(self) -> bool:
-        """A checkpoint has other entries, because it is of all ranks. The disk may have either."""
+        """Whether the state is in snapshot format.
+
+        A regular checkpoint has different entries, because it covers all ranks. A checkpoint directory may hold either.
+        """
         return self.snapshot_ranks > 0
 
     def with_own_metadata(self) -> Found:
@@ -41,13 +44,13 @@ class Found(NamedTuple):
 
 
 class Storage(Protocol):
-    """The states of one training in one place. Each attempt makes a new one. All ranks call its methods together."""
+    """A backend that stores one run's states. Each attempt creates its own, and all methods are collective."""
 
     def read(self, template: Template) -> Found | None:
-        """This rank's state in the newest step that is complete and undamaged for all ranks; None if there is none."""
+        """Returns this rank's state from the latest step that is complete and intact for all ranks, or None."""
 
     def write(self, step: int, state: PackedState) -> str:
-        """Keeps this rank's state, and waits for all ranks. Returns why the step is not kept; empty if it is.
+        """Stores this rank's state and waits for all ranks. Returns an error message, or an empty string.
 
         The step before stays readable until this one is complete.
         """

@@ -1,10 +1,11 @@
-"""Writes the newest good snapshot of a job that ends. The keeper of each host runs this module as a program.
+"""Writes the latest good snapshot as an emergency checkpoint when a job ends.
 
-It needs only the host's memory, so the ranks may be dead, hang or evaluate. It begins at once, and looks again when its
-stdin ends, which says that the ranks have ended. It does not import torch, which would take seconds.
+Each host's fork server runs this module as a program. It needs only host memory, so the ranks may be dead, hung or
+evaluating. It starts writing immediately, and checks again when stdin closes, which signals that the ranks have exited.
+It does not import torch, which would take seconds.
 
-The hosts don't talk to each other. Each writes its share of the newest step, and sees in the directory whether the
-others do. If not, a host may be lost, so it writes all that it has, with its copies from other hosts.
+The hosts don't communicate. Each writes its share of the latest step and watches the directory for the other shares. If
+they don't appear, a host may be lost, so it writes everything it has, including its copies of other hosts' snapshots.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memor
 from seamark._worker.notices import print_line, report_last_save, report_save
 
 PATIENCE = 5.0
-"""Seconds in which no other host writes anything, after which this one stops waiting for them."""
+"""Seconds without write progress from other hosts after which this host stops waiting for them."""
 RANKS_STOP_WITHIN = 2.0
-"""Seconds that an upload waits for the snapshot with which the ranks stop."""
+"""Seconds that an upload waits for the ranks' final snapshot."""
 
 
 class LastSave:
@@ -51,7 +52,7 @@ class LastSave:
         self._step, self._saved = order.finished, order.on_disk
 
     def run(self, *, ranks_have_ended: bool) -> bool:
-        """Returns False after an error, which is reported if there will be no further try."""
+        """Writes the emergency checkpoint. Returns False on an error, which is reported only on the final try."""
         try:
             self._save(ranks_have_ended=ranks_have_ended)
         except OSError as error:
@@ -67,14 +68,17 @@ class LastSave:
         return True
 
     def outcome(self) -> str:
-        """For a job without a coordinator, which would say it."""
+        """Returns a message saying what was saved, for a job that has no coordinator to report it."""
         lost = max(self._order.finished - self._saved, 0)
         if self._doubt:
             return f"step {self._saved} may not be saved: {self._doubt}"
         if self._saved == self._order.on_disk and lost:
-            return f"the last save to {self._directory} is not complete: the same command goes on from an older one"
+            return (
+                f"the emergency checkpoint in {self._directory} is not complete: "
+                "the same command resumes from an older checkpoint"
+            )
         return (
-            f"step {self._saved} is in {self._directory}, where the same command goes on; finished steps lost: {lost}"
+            f"step {self._saved} is in {self._directory}, where the same command resumes; finished steps lost: {lost}"
         )
 
     def _save(self, *, ranks_have_ended: bool) -> None:
@@ -133,13 +137,13 @@ class LastSave:
             time.sleep(self._place.look_every)
         self._saved = version.step
         report_save(self._reported, version.step, self._doubt)
-        # The step from which this run began stays, because nobody has verified the new one yet.
+        # The step from which this run began stays, because no reader has verified the new one yet.
         self._place.remove_until(self._order.on_disk - 1)
         return True
 
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
-    """Saves each training of the job, the latest first. Returns whether there was no error."""
+    """Writes an emergency checkpoint for each run of the job, latest first. Returns True if there was no error."""
     has_no_error = True
     for training in reversed(memory.groups_with(SAVE_ORDER)):
         if order := SaveOrder.read(training):
@@ -151,7 +155,10 @@ def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False
 
 
 def upload_for_ranks(training: HostMemory) -> None:
-    """Until the ranks have ended, uploads the step with which they stop. If they are slow, an older one comes first."""
+    """Uploads the ranks' final snapshot on their behalf, and runs until they exit.
+
+    If they are slow to stop, an older snapshot is uploaded first.
+    """
     uploaded, hurry_at = -1, time.monotonic() + RANKS_STOP_WITHIN
     with (area := training.area(UPLOADER)).held():
         while not select.select([sys.stdin], [], [], LOOK_EVERY)[0] and (order := SaveOrder.read(training)):
@@ -164,12 +171,15 @@ def upload_for_ranks(training: HostMemory) -> None:
 
 
 def main() -> int:
-    """Returns 0 also after an error that it has reported."""
+    """Runs the emergency checkpoint writer and returns its exit code, which is 0 even after a reported write error."""
     # Slurm and systemd send their signals to each process of a job, and mean the ranks.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     if (memory := host_memory()) is None:
-        print("seamark: this program is started by a keeper, which gives it the memory of a job", file=sys.stderr)
+        print(
+            "seamark: this program is internal: Seamark's fork server starts it with a job's snapshot memory",
+            file=sys.stderr,
+        )
         return 2
     for latest in memory.groups_with(SAVE_ORDER)[-1:]:
         if (order := SaveOrder.read(latest)) and store_at(order.directory):

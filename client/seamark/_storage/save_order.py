@@ -1,4 +1,4 @@
-"""What the ranks leave in the memory of a training, so that ``last_save`` can do without them."""
+"""Metadata that ranks leave in host memory, so that ``last_save`` can write an emergency checkpoint without them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ from seamark._storage.memory.retention import Version
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
 
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
-"""Names of areas. These and `SAVE_ORDER` have the rank behind them."""
+"""Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""
 ACCESS, HANDED_OVER, UPLOADER = "access to the bucket ", "step for the last save ", "uploader"
-"""More areas, for a bucket. The last save holds the third one while it runs, and writes its results there."""
+"""Names of the areas used for buckets.
+
+The emergency checkpoint writer holds `UPLOADER` while it runs, and writes its results there.
+"""
 UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 
 
@@ -42,11 +45,12 @@ class Finished(NamedTuple):
 
 
 class SaveOrder(NamedTuple):
-    """All that the ranks of this host have noted.
+    """The instructions for an emergency checkpoint, merged from all ranks on this host.
 
     Attributes:
-        directory: an absolute path.
-        reported: the same on rank 0, by which the coordinator knows it. A rank may have another working directory.
+        directory: the absolute path of the checkpoint directory.
+        reported: the directory's path on rank 0, which the coordinator knows it by. Other ranks may have a different
+            working directory.
         job: the label in that directory's lock.
         good: the snapshots that all ranks have taken and checked.
         on_disk: the newest step that is known to be complete there.
@@ -62,7 +66,7 @@ class SaveOrder(NamedTuple):
 
     @classmethod
     def read(cls, memory: HostMemory) -> SaveOrder | None:
-        """None if the training has no directory, or its memory was freed."""
+        """Reads the instructions from host memory. Returns None if the run has no directory or its memory was freed."""
         if not (orders := memory.headers(SAVE_ORDER)):
             return None
         directory, reported, job = os.fsdecode(orders[0]).split("\0")
@@ -73,36 +77,36 @@ class SaveOrder(NamedTuple):
 
 
 class SaveNotes:
-    """The side of a rank. Without a memory, it does nothing."""
+    """A rank's interface to the emergency checkpoint writer. It does nothing without host memory."""
 
     def __init__(self, memory: HostMemory | None, rank: int) -> None:
         self._memory, self._rank = memory, rank
         self._areas: dict[str, Area] = {}
 
     def order(self, directory: str, reported: str, job: str) -> None:
-        """Says where the last save belongs."""
+        """Records the directory to which the emergency checkpoint should be written."""
         if is_url(directory):
             # The script may have set these itself. Only the processes of this job can read its memory.
             self._write(ACCESS, json.dumps(variables_in(os.environ)).encode())
         self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{reported}\0{job}"))
 
     def good(self, versions: Collection[Version]) -> None:
-        """Says which snapshots it may use."""
+        """Records which snapshots may be saved as an emergency checkpoint."""
         self._write(GOOD, msgspec.msgpack.encode(versions))
 
     def on_disk(self, step: int) -> None:
-        """Says up to which step it is not needed."""
+        """Records that ``step`` is saved, so that no emergency checkpoint is needed up to that step."""
         self._write(ON_DISK, b"%d" % step)
 
     def wait_for_writer(self) -> None:
-        """Waits while it writes a snapshot of this host."""
+        """Blocks while the emergency checkpoint writer is saving one of this host's snapshots."""
         for area in self._memory.areas(PREFIX).values() if self._memory else ():
             if area.is_held():
                 with area.held():
                     pass
 
     def hand_over(self, step: int) -> bool:
-        """Says that the ranks stop with the snapshot of this step. Returns whether a last save runs on this host."""
+        """Marks the snapshot of ``step`` as final. Returns whether an emergency checkpoint writer runs on this host."""
         self._write(HANDED_OVER, b"%d" % step)
         end = time.monotonic() + UPLOADER_STARTS_WITHIN
         while self._memory and time.monotonic() < end:
@@ -112,7 +116,10 @@ class SaveNotes:
         return False
 
     def wait_for_result(self, step: int) -> str:
-        """Waits until the last save has uploaded this host's share of a step. Returns its error, if it has one."""
+        """Waits until the emergency checkpoint writer has uploaded this host's share of ``step``.
+
+        Returns its error message, or an empty string.
+        """
         assert self._memory is not None
         area = self._memory.area(UPLOADER)
         while area.is_held():
@@ -120,7 +127,7 @@ class SaveNotes:
             if done == b"%d" % step:
                 return error.decode(errors="replace")
             time.sleep(LOOK_EVERY)
-        return "the process of the last save has ended"
+        return "the process that writes the emergency checkpoint has exited"
 
     def _write(self, name: str, header: bytes) -> None:
         # If the memory is full, no snapshot is taken either, and that is reported.

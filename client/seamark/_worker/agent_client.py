@@ -19,7 +19,7 @@ from seamark.protocol.messages import Message
 
 
 class Outbox:
-    """Messages from any thread for the thread that owns an `AgentClient`."""
+    """A thread-safe queue of outgoing messages for the thread that owns an `AgentClient`."""
 
     def __init__(self) -> None:
         self.messages: deque[Message] = deque()
@@ -37,7 +37,7 @@ class Outbox:
                 os.eventfd_write(self.fd, 1)
 
     def take(self) -> Iterator[Message]:
-        """Remove the messages, oldest first."""
+        """Removes and yields the queued messages, oldest first."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
         while self.messages:
@@ -51,13 +51,13 @@ class Outbox:
 
 
 class AgentClient:
-    """A connection to the agent, for one thread at a time, and not for a forked child.
+    """A connection to the agent. It is neither thread-safe nor usable in a forked child.
 
     Args:
-        address: the agent's.
+        address: the agent's socket address.
         identity: where the agent sends its messages. A later connection with the same identity takes them over.
-        context: the caller's, which stays open; by default the client has its own.
-        outbox: a message in it ends ``wait``, too.
+        context: a ZeroMQ context, which the client leaves open. By default the client creates its own.
+        outbox: if given, ``wait`` also returns when a message is posted to it.
         on_unreadable: gets the error about each message that ``receive`` drops.
     """
 
@@ -109,14 +109,16 @@ class AgentClient:
         return None
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close the connection. Unsent messages get this much time."""
+        """Closes the connection, allowing up to ``linger_ms`` to flush unsent messages."""
         self._socket.close(linger_ms)
         if self._owns_context:
             self._socket.context.term()
 
 
 def deliver(worker: WorkerEnvironment, message: Message, timeout_ms: int) -> bool | None:
-    """Send over a new connection, from any thread. Returns whether the agent has it; None if it can't be sent.
+    """Sends ``message`` to the agent over a new connection, from any thread.
+
+    Returns whether the agent acknowledged it, or None if it could not be sent.
 
     Once the agent has it, neither a later message nor the end of this process can overtake it.
     """

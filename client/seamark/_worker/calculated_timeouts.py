@@ -1,6 +1,6 @@
-"""How ``RankMonitorClient`` calculates timeouts: five times the longest duration that any rank has seen.
+"""Calculates the timeouts of ``RankMonitorClient``: five times the longest duration observed on any rank.
 
-Pure rules: the time comes in. In a checkpoint the timeouts have the form that NVRx gives them.
+This module is pure: callers supply the time. Checkpoints store the timeouts in NVRx's format.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from typing import Any
 
 Kind = tuple[str, str]
-"""What a duration or a timeout is about: one of the next two, or a section."""
+"""The interval that a duration or timeout applies to: `FIRST`, `NEXT` or a section."""
 FIRST: Kind = ("heartbeat", "initial")
-"""From the start to the first heartbeat."""
+"""The interval from the start to the first heartbeat."""
 NEXT: Kind = ("heartbeat", "subsequent")
-"""From one heartbeat to the next."""
+"""The interval between consecutive heartbeats."""
 
 SAFETY = 5.0
 LEAST = 5.0
-"""Seconds. The agent looks twice a second, and a short pause is no hang."""
+"""The minimum timeout in seconds. The agent polls twice a second, and a short pause is not a hang."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class HeartbeatTimeouts:
 
     @property
     def are_valid(self) -> bool:
-        """Whether the script has timeouts of its own. Scripts for NVRx calculate them only if it has none."""
+        """Whether the heartbeat timeouts have been calculated. NVRx scripts calculate them only if this is False."""
         return self.were_calculated
 
 
@@ -46,12 +46,12 @@ class SectionTimeouts:
 
     @property
     def calculated_sections(self) -> set[str]:
-        """The names of the sections."""
+        """The names of the sections that have a calculated timeout."""
         return set(self.section)
 
     @property
     def were_calculated(self) -> bool:
-        """Whether there are any."""
+        """Whether any section timeouts have been calculated."""
         return bool(self.section)
 
     @property
@@ -61,25 +61,25 @@ class SectionTimeouts:
 
 
 def section_kind(name: str) -> Kind:
-    """The kind of a section."""
+    """Returns the `Kind` for the section called ``name``."""
     return ("section", name)
 
 
 class Durations:
-    """What one rank has seen since ``now``, in seconds."""
+    """Tracks one rank's longest heartbeat intervals and section durations, in seconds, starting at ``now``."""
 
     def __init__(self, now: float) -> None:
         self._longest: dict[Kind, float] = {}
         self._began: dict[Kind, float] = {FIRST: now}
 
     def heartbeat(self, now: float) -> None:
-        """A heartbeat was sent."""
+        """Records a heartbeat at time ``now``."""
         self.end(FIRST, now)
         self.end(NEXT, now)
         self.begin(NEXT, now)
 
     def begin(self, kind: Kind, now: float) -> None:
-        """Something begins."""
+        """Starts timing ``kind``."""
         self._began[kind] = now
 
     def end(self, kind: Kind, now: float) -> None:
@@ -88,11 +88,11 @@ class Durations:
             self._longest[kind] = max(self._longest.get(kind, 0.0), now - self._began.pop(kind))
 
     def unfinished(self, now: float) -> dict[Kind, float]:
-        """How long those take so far that have not ended."""
+        """Returns the elapsed time of each interval that is still open."""
         return {kind: now - began for kind, began in self._began.items()}
 
     def longest(self, now: float) -> dict[Kind, float]:
-        """The longest duration of each kind that has ended at least once. One that has not ended counts, too."""
+        """Returns the longest duration of each kind that has ended at least once, counting its open interval too."""
         return largest(self._longest, {kind: s for kind, s in self.unfinished(now).items() if kind in self._longest})
 
 
@@ -111,7 +111,7 @@ def timeouts_for(durations: Mapping[Kind, float]) -> dict[Kind, float]:
 
 
 def to_checkpoint(timeouts: Mapping[Kind, float]) -> dict[str, Any]:
-    """What a checkpoint has to keep."""
+    """Converts timeouts to a state dict in NVRx's format."""
     current: dict[str, Any] = {}
     if NEXT in timeouts:
         current["heartbeat"] = {
@@ -131,10 +131,10 @@ def to_checkpoint(timeouts: Mapping[Kind, float]) -> dict[str, Any]:
 
 
 def from_checkpoint(state: Mapping[str, Any]) -> dict[Kind, float]:
-    """The timeouts of a checkpoint.
+    """Reads the timeouts from a state dict in NVRx's format.
 
     Raises:
-        ValueError: one is not a number of seconds.
+        ValueError: a timeout is not a positive, finite number of seconds.
     """
     current = state.get("current_timeouts", {})
     heartbeat, sections = current.get("heartbeat", {}), current.get("section", {}).get("section", {})
@@ -143,7 +143,7 @@ def from_checkpoint(state: Mapping[str, Any]) -> dict[Kind, float]:
     for (group, name), value in found.items():
         if value is not None and not (isinstance(value, int | float) and 0 < value < float("inf")):
             raise ValueError(
-                f"current_timeouts has the {group} timeout {name}={value!r}, which is no number of seconds: "
+                f"current_timeouts has the {group} timeout {name}={value!r}, which is not a number of seconds: "
                 "load what state_dict() returned"
             )
     return {kind: max(LEAST, value) for kind, value in found.items() if value is not None}

@@ -1,4 +1,4 @@
-"""What a training tells its worker. ``CallWrapper`` adds what only a script uses."""
+"""The interface through which a run reports to its worker. ``CallWrapper`` adds the methods that only scripts use."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class KeptState(Protocol):
         """Whether a step has begun and is not committed yet."""
 
     def close_loaders(self) -> None:
-        """Lets go of the loaders of the interrupted function, which makes new ones."""
+        """Releases the interrupted function's data loaders, since the restarted function creates new ones."""
 
 
 class Call:
-    """One call of a training function, with all its iterations. The agent learns of its progress through this."""
+    """One call of a training function, including its restarts. It reports the function's progress to the agent."""
 
     iteration: int
     ping: Callable[[], None]
@@ -53,22 +53,22 @@ class Call:
         self.stamps: dict[str, float] = {}
         """When the phases of the last restart ended, by the names in ``Stamps``."""
         self.training = 0
-        """The number of the latest ``track`` or ``live`` in the job. Each one counts its steps from 0."""
+        """The index of the job's latest ``track`` or ``live`` run. Each run counts its steps from 0."""
         self.repeated_steps = -1
         """The committed steps that the ranks repeat after the last fault; -1: not known."""
         self.state_source = ""
         """Where the state has come from after the last fault: "ranks", "memory", "other host", "disk" or "new"."""
         self.restored_step = -1
-        """The finished steps in that state; -1: not known."""
+        """The number of completed steps in the restored state; -1 if unknown."""
         self.stepped_at: float | None = None
-        """When a rank of this host has finished its last step before that fault; None if the host does not know it."""
+        """When a rank on this host last completed a step before the latest failure; None if unknown."""
 
     def forget_restore(self) -> None:
-        """A new iteration begins, which may have no training."""
+        """Clears the information about the last restore, since a new iteration may not start a run."""
         self.repeated_steps, self.state_source, self.restored_step, self.stepped_at = -1, "", -1, None
 
     def restore_report(self, stamps: Mapping[str, float]) -> dict[str, Any]:
-        """The fields of ``Stamps`` for a restart with these times."""
+        """Returns the ``Stamps`` fields for a restart: the times in ``stamps``, plus details of the restore."""
         restore = {"repeated_steps": self.repeated_steps, "state_source": self.state_source, "step": self.restored_step}
         if self.stepped_at is not None and "first_step" in stamps:
             return {**stamps, **restore, "pause": max(0.0, stamps["first_step"] - self.stepped_at)}
@@ -79,17 +79,17 @@ class Call:
         self.stamps[phase] = time.monotonic()
 
     def next_place(self) -> tuple[int, int]:
-        """Where the script calls ``live`` now: the number of this wrapped call, and that of the ``live`` in it."""
+        """Returns the position of a new run in the script: the wrapped call's index, and the run's index within it."""
         earlier = self._trainings[1] if self._trainings[0] == self.iteration else 0
         self._trainings = self.iteration, earlier + 1
         return self._number, earlier
 
     def begin_training(self, number: int) -> None:
-        """Notes that the steps from now on are those of this training."""
+        """Records that subsequent steps belong to run ``number``."""
         self.training, self._page.step, self._page.snapshots = number, 0, None
 
     def show_snapshots(self, kept: KeptSnapshots) -> None:
-        """For rank 0: lets ``seamark status`` say what a fault would cost."""
+        """Publishes rank 0's snapshot status, so that ``seamark status`` can show what a failure would lose."""
         self._page.snapshots = kept
 
     def committed(self, step: int) -> None:
@@ -98,26 +98,26 @@ class Call:
         self.saved(step)
 
     def finished(self, step: int) -> None:
-        """Notes that so many steps are done, although a fault may still undo the last ones."""
+        """Reports that ``step`` steps are complete, although a failure may still roll back the latest ones."""
         self._page.step = step
         self.ping()
 
     def saved(self, step: int) -> None:
-        """Notes that the state of this step is saved, which shows that the job gets further."""
+        """Reports that the state of ``step`` is saved, which counts as progress of the job."""
         self._page.training = self.training
         self._page.saved(step)
 
     @property
     def is_given_up(self) -> bool:
-        """Whether this iteration has ended by a fault, and the function will be interrupted."""
+        """Whether a failure has aborted this iteration, so that the function will be interrupted."""
         return self._interrupter.aborted(self.iteration)
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        """Delay a restart until the end of this block, for example while you write a file.
+        """Defer restarts until the end of this block, for example while you write a file.
 
-        The block does not begin once a fault has ended the iteration. Over NCCL it begins when the GPU has finished its
-        work. A collective inside the block that the fault hits ends the block.
+        The block can't be entered once a failure has aborted the iteration. With NCCL, entering it first synchronizes
+        with the GPU. If a failure hits a collective inside the block, the block is interrupted.
         """
         with self.fence.atomic():
             yield
@@ -127,7 +127,7 @@ class Call:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Count the time of this block as that of a checkpoint (``seamark report``), if you don't save with Seamark."""
+        """Count this block as checkpoint time in ``seamark report``. Use it if you save checkpoints without Seamark."""
         with self._page.saving():
             yield
         self._signs.saved()

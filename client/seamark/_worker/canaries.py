@@ -14,13 +14,13 @@ import threading
 from seamark._worker.progress import ProgressPage
 
 _STACK_BYTES = 128 * 1024
-"""Enough for the thread-local storage of torch's libraries. Only used pages take memory."""
+"""A canary's stack size, which must fit the thread-local storage of torch's libraries. Unused pages are free."""
 
 
 class Canaries:
     """The canary threads of this process, whose ids are in its page.
 
-    A single canary often dies last, after the memory is freed. On two processors three were noticed earlier than two,
+    A single canary often dies last, after the memory is freed. On two CPUs three were noticed earlier than two,
     and four no earlier than three.
     """
 
@@ -47,7 +47,7 @@ def worker_page(incarnation: str) -> ProgressPage:
 
 
 def forget_worker_page() -> None:
-    """For a process that has just become a rank, and may have got a private page before."""
+    """Clears the cached progress page. A process that has just become a rank may have cached a private page."""
     _worker_page.cache_clear()
 
 

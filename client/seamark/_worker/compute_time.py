@@ -27,22 +27,23 @@ from seamark._torch.hooks import after_backward, backward_pass_id, is_autograd_c
 from seamark._worker.progress import ProgressPage
 
 SHARE = 0.0015
-"""Steps are left out so that measuring takes less than this share of the time."""
+"""The maximum fraction of time spent on measuring. Steps are sampled to stay below it."""
 MARK_SECONDS = 15e-6
-"""What it costs to make, record and read a CUDA event."""
+"""The cost in seconds of creating, recording and reading a CUDA event."""
 LEAST_INTERVAL = 0.5
-"""Seconds between the beginnings of two measured steps. Each takes up to a millisecond longer on a slow processor.
+"""The minimum seconds between the starts of two measured steps.
 
-The page has room for all since the agent's last poll.
+Measuring adds up to a millisecond to a step on a slow CPU. At this rate, the page can hold all measurements since the
+agent's last poll.
 """
 MOST_MARKS = 4_000
-"""A step with more marks, such as one with an evaluation, is not measured to its end."""
+"""The maximum number of timestamps per step. A step with more, such as one with an evaluation, is discarded."""
 MOST_UNREAD = 4
 _COLLECTIVE = re.compile(r"_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier)")
 
 
 class TimedStep:
-    """The marks of one step: its beginning, the beginning and end of each wait, and its end."""
+    """The timestamps or CUDA events of one step: its start, the start and end of each wait, and its end."""
 
     def __init__(self, device: int | None) -> None:
         self.stream: Any = None if device is None else torch.cuda.current_stream(device)
@@ -50,7 +51,7 @@ class TimedStep:
         self.began = time.monotonic()
         self.marks: list[Any] = []
         self.waits = 0
-        """How many waits are open, one inside the other."""
+        """The nesting depth of the waits in progress."""
         self.is_invalid = False
         self.hooks: list[Any] = []
         self.mark()
@@ -96,12 +97,12 @@ class ComputeTimer:
         self._unread: deque[TimedStep] = deque()
         self._next_at = 0.0
         self._stepped: set[int] = set()
-        """The optimizers that have made a step in the present one. A GAN has two."""
+        """The ids of the optimizers that have stepped in the current training step. A GAN has two."""
         self._places = [(0, 0), (-1, -1)]
         self._untimed = list(_waiting_methods())
 
     def before_update(self, optimizer: Any) -> None:
-        """Called at the beginning of each step of each optimizer."""
+        """Ends or starts a measurement at a step boundary. Call it at the start of every ``optimizer.step()``."""
         if id(optimizer) in self._stepped:
             self._stepped.clear()
         if not self._stepped and (self.step or time.monotonic() >= self._next_at):
@@ -151,7 +152,10 @@ class ComputeTimer:
 
     @never_compiled
     def _time_end_of_backward(self, _: object) -> None:
-        """DDP waits for the gradients of the others in a callback that it queues later than this one."""
+        """Times the end-of-backward callbacks as a wait.
+
+        DDP waits for the gradient all-reduce in a callback that it queues after this hook's.
+        """
         if self.step:
             after_backward(functools.partial(self._mark_callbacks, self.step, is_before=True))
 
@@ -165,7 +169,7 @@ class ComputeTimer:
 
 
 class _TimedMethod:
-    """Takes the place of a method in its class. Outside of measured steps, callers get the method itself."""
+    """A descriptor that times a method as a wait. Outside measured steps, callers get the original method."""
 
     def __init__(self, timer: ComputeTimer, owner: type, method: Any) -> None:
         self._timer, self._owner, self._method = timer, owner, method

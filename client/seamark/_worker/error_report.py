@@ -26,9 +26,10 @@ _PEER_WENT_AWAY = re.compile(
 
 
 def describe(error: BaseException, steps: int | None = None) -> Cause:
-    """Describe an exception, without passwords, and note whether it only says that a peer went away.
+    """Describes an exception with passwords redacted, and flags it if it merely reports a lost peer.
 
-    ``steps``: how many the function had made; None if this failure never counts as a repeated one.
+    ``steps`` is the number of steps that the function had completed, or None if this failure should never count as a
+    repeated failure.
     """
     told = traceback.TracebackException.from_exception(error, compact=True)
     while len(told.stack) > 1 and told.stack[0].filename.startswith(OWN_DIRECTORY):
@@ -53,7 +54,7 @@ def is_communication_error(error: BaseException) -> bool:
 
 
 def forget_recorded_error() -> None:
-    """Remove the exception that torch's ``record`` has written in an earlier iteration: it does not end this one."""
+    """Removes the error file that torch's ``record`` wrote in an earlier iteration, as it is stale in this one."""
     path = os.environ.get(ERROR_FILE, "")
     if os.path.isfile(path):
         with suppress(OSError):

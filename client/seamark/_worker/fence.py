@@ -3,7 +3,7 @@
 Gloo raises an error in a collective that is cut. NCCL's abort ends the kernels without one, and leaves wrong bytes in
 the tensors. So when an iteration over NCCL is given up, all that it has computed is *invalid*:
 
-1. The main thread is interrupted before the abort, so that the script never goes on with these bytes.
+1. The main thread is interrupted before the abort, so that the script never continues with these bytes.
 2. Whatever still tries to save, such as another thread or a ``finally``, gets an error.
 3. A ``call.atomic()`` block begins with finished collectives, and the abort waits for its end.
 """
@@ -21,10 +21,12 @@ from seamark._torch import gpu, nccl
 from seamark._worker.interrupt import Interrupter
 
 ABORT_DELAY = 0.1
-"""Seconds from the news of a failure to the abort, in which the other ranks get the news too. A rank that aborts may
-pass wrong bytes on to them, and free memory that the others on its host still use."""
+"""Seconds between learning of a failure and aborting NCCL, so that the other ranks learn of it too.
+
+A rank that aborts may send them corrupt data, and may free memory that other ranks on its host still use.
+"""
 NEWS_PATIENCE = 1.0
-"""Seconds that a rank which has failed waits for the news of its own failure."""
+"""Seconds that a failed rank waits to be notified of its own failure."""
 
 
 class InvalidStateError(RuntimeError):
@@ -32,7 +34,7 @@ class InvalidStateError(RuntimeError):
 
 
 class Fence:
-    """The fence of one iteration."""
+    """Tracks whether aborted NCCL collectives may have corrupted one iteration's tensors, and if so rejects saves."""
 
     def __init__(self, interrupter: Interrupter, iteration: int) -> None:
         self._interrupter = interrupter
@@ -60,7 +62,7 @@ class Fence:
             # Before the block, because only the abort ends a collective with a dead peer.
             gpu.synchronize()
         if not in_main_thread:
-            self.check("call.atomic() does not begin")
+            self.check("call.atomic() can't be entered")
             yield
             return
         with self._interrupter.atomic():
@@ -68,7 +70,7 @@ class Fence:
                 # In this order, so that the monitor thread sees the block, or this thread sees the failure.
                 self._before_block = nccl.collectives_begun(nccl.backends())
                 self._interrupter.raise_if_aborted()
-                self.check("call.atomic() does not begin")
+                self.check("call.atomic() can't be entered")
                 yield
             finally:
                 self._before_block = None
@@ -79,7 +81,7 @@ class Fence:
         return self._before_block is not None and not self.is_invalid()
 
     def is_invalid(self) -> bool:
-        """Whether tensors may have wrong bytes, now or as soon as the groups are aborted. Once True, it stays so.
+        """Returns whether tensors may be corrupt, now or once the groups are aborted. Once True, it stays True.
 
         An atomic block is safe unless it has a collective that had not finished when the iteration was given up. Over
         Gloo that collective would raise an error, so the block would not complete either.
@@ -97,7 +99,10 @@ class Fence:
             return self._is_invalid
 
     def abort_when_safe(self, abort: Callable[[], None]) -> None:
-        """Free the main thread from NCCL; for the monitor thread, which calls this until the function has ended."""
+        """Interrupts the main thread and then aborts NCCL to unblock it, as soon as that is safe.
+
+        The monitor thread calls this repeatedly until the function has ended.
+        """
         if not self.is_invalid():
             return
         if self._before_block is not None:
@@ -108,7 +113,10 @@ class Fence:
             abort()
 
     def abort_after_fault(self, abort: Callable[[], None]) -> None:
-        """Abort once all ranks know of the fault; for the main thread, when a fault has ended the function."""
+        """Calls ``abort`` once all ranks know of the failure.
+
+        Call it in the main thread after a failure has ended the function.
+        """
         if nccl.groups():
             self._interrupter.wait_aborted(self._iteration, NEWS_PATIENCE)
             if self.is_invalid():
@@ -124,7 +132,7 @@ class Fence:
         return max(0.0, (self._given_up_at or 0.0) + ABORT_DELAY - time.monotonic())
 
     def check(self, refusal: str) -> None:
-        """Raise an InvalidStateError that begins with this text, if the iteration is invalid."""
+        """Raises an InvalidStateError, prefixed with ``refusal``, if this iteration's tensors may be corrupt."""
         if self._is_invalid or self.is_invalid():
             raise InvalidStateError(
                 f"{refusal}: a fault has ended this iteration, and aborted NCCL collectives leave wrong values in "
@@ -137,7 +145,7 @@ current: Fence | None = None
 
 
 def check(refusal: str) -> None:
-    """Raise an InvalidStateError that begins with this text, if the latest iteration is invalid."""
+    """Raises an InvalidStateError, prefixed with ``refusal``, if the latest iteration's tensors may be corrupt."""
     if current is not None:
         current.check(refusal)
 

@@ -1,4 +1,4 @@
-"""Clears what training frameworks remember of an old process group, and names their calls that create one too early."""
+"""Clears frameworks' cached process group state, and names the framework calls that create a group too early."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from seamark._torch.distributed import forget_save_plans
 
 _ACCELERATE = "accelerate.state"
 _SINGLETONS = ("AcceleratorState", "GradientState", "PartialState")
-"""Each keeps the device, rank and gradient accumulation of the first ``Accelerator`` until the process ends."""
+"""Accelerate's singletons, which keep the first ``Accelerator``'s device, rank and gradient accumulation settings."""
 
 _DEEPSPEED_GROUPS = "deepspeed.utils.groups"
 _DEEPSPEED: dict[str, dict[str, object]] = {
@@ -23,10 +23,10 @@ _DEEPSPEED: dict[str, dict[str, object]] = {
         "_MPU_TENSOR_MODEL_PARALLEL_RANK": None,
     },
 }
-"""By module, the first values of the variables that depend on process groups, but are none themselves."""
+"""Initial values, by module, of DeepSpeed's globals that depend on process groups but are not groups themselves."""
 
 Settings = dict[str, dict[str, Any]]
-"""The attributes of each of these classes, by its name."""
+"""The attributes of each Accelerate singleton, by class name."""
 
 
 def forget_process_group() -> None:
@@ -37,7 +37,10 @@ def forget_process_group() -> None:
 
 
 def _reset_deepspeed() -> None:
-    """DeepSpeed makes each group once, and keeps it in a variable of a module. Each release has more of them."""
+    """Clears the process groups that DeepSpeed caches in module globals.
+
+    They are found by scanning its modules, because each release adds more.
+    """
     if "deepspeed" not in sys.modules:
         return
     group_class = sys.modules["torch.distributed"].ProcessGroup
@@ -56,12 +59,12 @@ def _reset_deepspeed() -> None:
 
 
 def accelerate_settings() -> Settings:
-    """A copy of what Accelerate remembers; empty if it is not loaded."""
+    """Returns a copy of the state of Accelerate's singletons; empty if Accelerate is not imported."""
     return {name: dict(shared) for name, shared in _shared_states()}
 
 
 def set_accelerate_settings(settings: Settings) -> None:
-    """Replace what Accelerate remembers."""
+    """Replaces the state of Accelerate's singletons with ``settings``."""
     for name, shared in _shared_states():
         shared.clear()
         shared.update(settings.get(name, {}))

@@ -32,7 +32,7 @@ def has_failed() -> bool:
 
 
 def tell_unprotected(text: str) -> None:
-    """Warns that a training gets no snapshots. With ``--require-resume``, it ends the job by a RestartAbort."""
+    """Warns that a run gets no snapshots. With ``--require-resume``, raises RestartAbort to end the job instead."""
     if REQUIRE_RESUME in os.environ:
         abort_job(reason := f"--require-resume has stopped the job. Without that option, it would warn: {text}")
         raise RestartAbort(reason)
@@ -40,13 +40,14 @@ def tell_unprotected(text: str) -> None:
 
 
 def contained(*passing: type[Exception]) -> AbstractContextManager[list[Exception], bool]:
-    """With ``--auto-resume``, an error ends only this block, and is in the list afterwards.
+    """Under ``--auto-resume``, suppresses an internal error in the block and appends it to the yielded list.
 
-    Code of each step enters the block only in its ``except`` clause, and raises there, because ``try`` costs nothing.
+    Code that runs at every step enters the block only in an ``except`` clause and re-raises there, because ``try`` has
+    no overhead.
 
     Args:
-        passing: the errors that are failures of the job. A block with a collective names RuntimeError, by which torch
-            reports a dead peer.
+        passing: exception types that are real job failures and must propagate. A block with a collective passes
+            RuntimeError, which torch raises for a dead peer.
     """
     # With this type, mypy knows that the code after the block can be reached.
     return cast("AbstractContextManager[list[Exception], bool]", _contained(passing))
@@ -68,7 +69,10 @@ def _contained(passing: tuple[type[Exception], ...]) -> Iterator[list[Exception]
 
 
 def _is_of_script(error: Exception) -> bool:
-    """The script's signal handlers and GPU kernels raise their errors wherever the main thread happens to be."""
+    """Returns whether ``error`` came from the script's signal handlers or GPU kernels rather than from a hook.
+
+    Such errors are raised wherever the main thread happens to be.
+    """
     handlers = map(signal.getsignal, signal.valid_signals())
     codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
     return "CUDA error" in str(error) or any(

@@ -1,10 +1,10 @@
-"""The memory of a job on one host, which outlives its workers.
+"""A job's shared memory on one host, which outlives its workers.
 
-It is one sparse file in memory (a memfd), which the keeper holds and each worker inherits. So it does not count against
-``/dev/shm``, and the kernel frees it when the last process of the job has ended.
+It is a single sparse memfd that the fork server holds and each worker inherits. It does not count against ``/dev/shm``,
+and the kernel frees it when the job's last process exits.
 
-The file is divided into windows of equal size, of which only the written pages take memory. The first window lists the
-names of the others. Each of these is an `Area`: a header that is replaced as a whole, and room for bulk data.
+The file is split into windows of equal size, and only written pages use memory. The first window lists the names of the
+others. Each of those is an `Area`, with an atomically replaced header and space for bulk data.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from seamark._base.system_calls import memfd_create
 
 MEMFD_NAME = "seamark-memory"
 SAVE_ORDER = "save order "
-"""An area whose name begins so tells the keeper that the memory needs a last save."""
+"""An area with this name prefix tells the fork server to write an emergency checkpoint when the job ends."""
 
 _WINDOW = 1 << 41
 _DATA = _WINDOW // 2
 _HEADERS = (0, _DATA // 2)
-"""A header is written to these two places in turn, so that a kill in the middle leaves the one before."""
+"""The two offsets at which headers are written alternately, so that an interrupted write leaves the previous one."""
 _PREAMBLE = struct.Struct("=QQQ")
-"""How many headers were written so far, and the length and the checksum of this one."""
+"""The prefix of a header: its sequence number, length and checksum."""
 _NAME_BYTES = 64
 _FREE_PAGES = 3
 """The mode of fallocate(2) that punches a hole and keeps the size."""
@@ -51,7 +51,10 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 
 class Area(NamedTuple):
-    """One window. Only one process at a time writes it. Writing raises an OSError if the host has no memory left."""
+    """A region of host memory with a header and bulk data.
+
+    Only one process may write it at a time. Writing raises an OSError if the host is out of memory.
+    """
 
     fd: int
     start: int
@@ -72,7 +75,7 @@ class Area(NamedTuple):
         os.pwrite(self.fd, _PREAMBLE.pack(count + 1, len(header), zlib.crc32(header)), older)
 
     def header_writer(self) -> Callable[[bytes], object]:
-        """A faster `write_header` for a few bytes in each step. Nothing else may write the header meanwhile."""
+        """Returns a faster `write_header` for small per-step updates. Nothing else may write the header meanwhile."""
         (_, older), ((count, _, _), newer) = sorted(self._preambles())
         fd, counts, places = self.fd, itertools.count(count + 1), itertools.cycle((older, newer))
         return lambda data: os.pwrite(
@@ -80,7 +83,7 @@ class Area(NamedTuple):
         )
 
     def append(self, data: bytes) -> None:
-        """Adds to the data of an area that is used as a log, inside of `locked`. The header has its size."""
+        """Appends to an area that is used as a log, whose header stores the log's size. Call it within `locked`."""
         size = int(self.read_header() or 0)
         if os.pwrite(self.fd, data, self.start + _DATA + size) == len(data):
             self.write_header(b"%d" % (size + len(data)))
@@ -90,12 +93,15 @@ class Area(NamedTuple):
         return os.pread(self.fd, max(0, int(self.read_header() or 0) - start), self.start + _DATA + start)
 
     def table(self) -> tuple[int, int]:
-        """The descriptor and the position of room that `append` does not use."""
+        """Returns the file descriptor and offset of a region in this area that `append` does not use."""
         return self.fd, self.start + _DATA + _DATA // 2
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Keeps other processes out. Unlike `held`, it may be nested, and a forked child does not inherit it."""
+        """Locks the area against other processes.
+
+        Unlike `held`, it may be nested, and a forked child does not inherit it.
+        """
         fcntl.lockf(self.fd, fcntl.LOCK_EX, 1, self.start)
         try:
             yield
@@ -103,13 +109,13 @@ class Area(NamedTuple):
             fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, self.start)
 
     def allocated(self) -> int:
-        """The size of the data."""
+        """Returns the allocated size of the area's data in bytes."""
         return int.from_bytes(os.pread(self.fd, 8, self.start + _DATA - 8), "little")
 
     def allocate(self, mapping: mmap.mmap, start: int, size: int) -> None:
-        """Gives the next piece of the data its pages, and keeps what is in them.
+        """Allocates the pages for a range of the area's data, preserving its contents.
 
-        Without that, a lack of memory would end the process when it writes (SIGBUS).
+        Otherwise, running out of memory would kill the process with SIGBUS on a write.
         """
         if _madvise(ctypes.addressof(ctypes.c_char.from_buffer(mapping, start)), size, _MADV_POPULATE_WRITE):
             # Linux before 5.14 has only this way, which locks the file for all ranks. It also names a lack of memory.
@@ -118,7 +124,7 @@ class Area(NamedTuple):
             os.pwrite(self.fd, (start + size).to_bytes(8, "little"), self.start + _DATA - 8)
 
     def map(self, size: int, *, is_private: bool = False) -> mmap.mmap:
-        """The first bytes of the data. What is written to a private mapping does not reach the file."""
+        """Maps the first ``size`` bytes of the area's data. Writes to a private mapping do not reach the file."""
         if os.fstat(self.fd).st_size < (end := self.start + _DATA + size):
             os.posix_fallocate(self.fd, end - 1, 1)
         kind = mmap.MAP_PRIVATE if is_private else mmap.MAP_SHARED
@@ -127,18 +133,18 @@ class Area(NamedTuple):
         return mapping
 
     def free(self) -> None:
-        """Gives the memory of the header and the data back."""
+        """Releases the memory of the area's header and data."""
         _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW)
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        """Waits until no other process holds it. Then `is_held` is true, until the block or this process ends."""
+        """Acquires the area exclusively, waiting if needed. `is_held` is true until the block or the process ends."""
         with open(f"/proc/self/fd/{self.fd}", "r+b", buffering=0) as own:
             fcntl.fcntl(own, _F_OFD_SETLKW, self._lock())
             yield
 
     def is_held(self) -> bool:
-        """Whether a process reads the data, which must stay as it is."""
+        """Returns whether a process is inside `held`, in which case the area's data must not be modified."""
         with contextlib.suppress(OSError):
             return bool(_LOCK.unpack(fcntl.fcntl(self.fd, _F_OFD_GETLK, self._lock()))[0] != fcntl.F_UNLCK)
         return False
@@ -152,10 +158,10 @@ class Area(NamedTuple):
 
 
 class HostMemory:
-    """The areas in a file whose names begin with a prefix.
+    """A namespace of areas in a job's shared memory file, selected by a name prefix.
 
     Attributes:
-        id: equal for all processes that have this file.
+        id: identifies the file, and is equal in all processes that share it.
     """
 
     def __init__(self, fd: int, prefix: str = "") -> None:
@@ -166,15 +172,15 @@ class HostMemory:
 
     @classmethod
     def private(cls) -> HostMemory:
-        """A new file, which ends with this process."""
+        """Creates a memory file that is private to this process and does not outlive it."""
         return cls(memfd_create(MEMFD_NAME))
 
     def within(self, name: str) -> HostMemory:
-        """A group of areas, like a directory."""
+        """Returns the nested group of areas called ``name``, like a subdirectory."""
         return HostMemory(self._fd, f"{self._prefix}{name}/")
 
     def area(self, name: str) -> Area:
-        """The area of this name, which is empty at first."""
+        """Returns the area called ``name``, creating an empty one if needed."""
         with self._locked():
             names, wanted = self._names(), self._prefix + name
             if wanted not in names:
@@ -182,7 +188,7 @@ class HostMemory:
         return Area(self._fd, (1 + names.index(wanted)) * _WINDOW)
 
     def areas(self, prefix: str = "") -> dict[str, Area]:
-        """By name, those that were ever used and whose names begin so."""
+        """Returns, by name, all areas ever created whose names start with ``prefix``."""
         return {
             name.removeprefix(self._prefix): Area(self._fd, (1 + number) * _WINDOW)
             for number, name in enumerate(self._names())
@@ -199,7 +205,7 @@ class HostMemory:
         return [header for area in self.areas(prefix).values() if (header := area.read_header())]
 
     def used_bytes(self) -> int:
-        """The data of all these areas."""
+        """Returns the total bytes of data allocated in this namespace."""
         return sum(area.allocated() for area in self.areas().values())
 
     def _names(self) -> list[str]:
@@ -229,7 +235,7 @@ class HostMemory:
 
 
 def host_memory() -> HostMemory | None:
-    """The memory that this worker has got from its keeper; None if it has none, or can't write it."""
+    """Returns the host memory inherited from the fork server, or None if it is missing or not writable."""
     number = os.environ.get(MEMORY_FD, "")
     with contextlib.suppress(OSError, ValueError):
         # Programs that the worker starts inherit the variable, and there the number may belong to another file.

@@ -96,7 +96,7 @@ class Interrupter:
             signal.signal(signum, self._handle)
 
     def close(self) -> None:
-        """Release the signal."""
+        """Restores the default handler of the interrupt signal."""
         signal.signal(self._signum, signal.SIG_DFL)
 
     @property
@@ -109,7 +109,7 @@ class Interrupter:
         return self._aborted >= iteration
 
     def run(self, iteration: int, function: Callable[[], T]) -> T:
-        """Run the function. Only here ``RestartInterrupt`` can be raised.
+        """Runs ``function`` interruptibly. ``RestartInterrupt`` is only ever raised within this method.
 
         It is raised if the iteration was aborted before or while the function ran, even if the function returned or
         raised something else.
@@ -150,27 +150,33 @@ class Interrupter:
             self.raise_if_aborted()
 
     def raise_if_aborted(self) -> None:
-        """Raise ``RestartInterrupt`` if the function runs in an aborted iteration; for the main thread."""
+        """Raises ``RestartInterrupt`` if the function is running in an aborted iteration. Main thread only."""
         if self._armed is not None and self._aborted >= self._armed:
             raise RestartInterrupt
 
     def force(self, iteration: int) -> None:
-        """Let interrupts of this iteration reach ``atomic`` blocks, too; for another thread."""
+        """Allows interrupts inside ``atomic`` blocks for ``iteration``. Call it from a background thread."""
         self._forced = max(self._forced, iteration)
 
     def abort(self, iteration: int) -> None:
-        """Abort this iteration and those before it; for another thread. It does not interrupt yet."""
+        """Marks all iterations up to ``iteration`` as aborted, without interrupting.
+
+        Call it from a background thread.
+        """
         self._aborted = max(self._aborted, iteration)
         with self._left:
             self._left.notify_all()
 
     def wait_aborted(self, iteration: int, timeout: float) -> None:
-        """Wait until another thread aborts this iteration; for the main thread, outside the function."""
+        """Waits until another thread aborts ``iteration``. Call it in the main thread, outside the function."""
         with self._left:
             self._left.wait_for(lambda: self.aborted(iteration), timeout)
 
     def interrupt(self, timeout: float) -> bool:
-        """Signal the main thread until it is outside the function; for another thread. False after the timeout."""
+        """Signals the main thread until it has left the function, and returns False on timeout.
+
+        Call it from a background thread.
+        """
         deadline = time.monotonic() + timeout
         while not self._outside:
             ignored = self._ignored

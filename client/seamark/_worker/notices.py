@@ -1,4 +1,4 @@
-"""What a rank says through ``seamark run`` and ``seamark status``: warnings, and what becomes of its saves."""
+"""Sends a rank's warnings and checkpoint results to ``seamark run`` and ``seamark status``."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ LONGEST_TEXT = 2_000
 MOST_NAMES = 8
 ANSWER_TIMEOUT_MS = 1_000
 AWAY_TIMEOUT_MS = 20
-"""For the report of a save if the last message got no answer: a missing agent must not slow the training down."""
+"""The timeout for a checkpoint report after an unanswered message, so that a missing agent doesn't slow training."""
 
 _agent_is_away = False
 _failing: set[str] = set()
-"""The directories in which the last save of this process has failed."""
+"""The directories in which this process's most recent save failed."""
 
 
 @functools.cache
 def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
-    """Say something on the terminal, and log it as a warning. The agent has it when this returns.
+    """Shows a warning on the terminal and logs it. The agent has received it when this function returns.
 
-    A text is printed once in a job, however many processes tell it. A job has room for only a few dozen texts, so don't
-    tell a new one at each step. If the text has only `some` of a list, ``seamark why`` shows the whole one.
+    Each text is printed once per job, however many processes send it. A job holds only a few dozen texts, so don't send
+    a new one at every step. If the text abbreviates a list with `some`, pass ``whole_list``, which ``seamark why``
+    shows in full.
     """
     rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
     if not hand_over(legacy.worker_report, notice=without_passwords(text + rest)):
@@ -50,13 +51,13 @@ def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
 
 
 def print_line(text: str) -> None:
-    """Say something that is no warning, among the output of this rank."""
+    """Prints an informational line to this rank's stderr."""
     with contextlib.suppress(OSError, ValueError):
         print(f"seamark: {text}", file=sys.stderr, flush=True)
 
 
 def abort_job(reason: str) -> None:
-    """Say why the job can't go on, and have it ended without a restart."""
+    """Asks the agent to end the job without a restart. Logs ``reason`` as a warning if no agent answers."""
     from seamark.protocol.messages import AbortJob
 
     if not hand_over(AbortJob, reason=_sendable(reason)):
@@ -64,12 +65,12 @@ def abort_job(reason: str) -> None:
 
 
 def blame_host(evidence: str) -> None:
-    """Report something that points to the hardware of this rank's host. A host with several such faults is left."""
+    """Reports evidence of a hardware fault on this rank's host. Jobs move off a host with several such faults."""
     hand_over(legacy.worker_report, hardware_fault=_sendable(evidence))
 
 
 def some(texts: Sequence[str], between: str) -> str:
-    """The first few, and how many more there are."""
+    """Joins the first `MOST_NAMES` texts with ``between``, and appends "and N more" for the rest."""
     more = len(texts) - MOST_NAMES
     return between.join(texts[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
 
@@ -77,12 +78,12 @@ def some(texts: Sequence[str], between: str) -> str:
 def report_save(
     directory: str | Path | None, step: int, error: str = "", *, part: int = 0, parts: int = 1, attempt: str = ""
 ) -> None:
-    """Report that a step is on the disk, or why it is not. A failure is a problem of the job until a save succeeds.
+    """Reports that a step was saved, or why it was not. A failure shows as a job problem until a save succeeds.
 
     Args:
-        directory: where the step belongs; None if only the script knows that.
-        step: its number.
-        error: why it is not saved.
+        directory: the checkpoint directory; None if only the script knows it.
+        step: the checkpoint's step.
+        error: why the save failed; empty on success.
         part: the number of the part that this process has written.
         parts: how many parts the step has.
         attempt: a text that all parts of the step have in common.
@@ -104,12 +105,12 @@ def report_found(directory: str | Path | None, step: int | None) -> None:
 
 
 def report_training(directory: str | Path | None) -> None:
-    """Report that the steps from now on are those of the training with this directory; None if it has none."""
+    """Reports that subsequent steps belong to the run in ``directory``, which is None if the run has no directory."""
     _send_save(training=_name(directory))
 
 
 def report_last_save(directory: str | Path, step: int, finished: int) -> None:
-    """Report that this host begins to save a step from its memory, and that it knows of so many finished steps."""
+    """Reports that this host is starting an emergency checkpoint of ``step``, with ``finished`` steps completed."""
     _send_save(training=_name(directory), saves=step, finished=finished)
 
 
@@ -118,12 +119,12 @@ def _name(directory: str | Path | None) -> str:
 
 
 def _sendable(text: str) -> str:
-    """A text for a report. The name of a file may have bytes that are no characters."""
+    """Redacts and truncates ``text`` for a report, and replaces the undecodable bytes that file names may contain."""
     return shortened(without_passwords(text), LONGEST_TEXT).encode(errors="replace").decode()
 
 
 def _warn(text: str) -> None:
-    """Logs a warning, and writes it to stderr, the terminal of a job without daemons, if the logging does not."""
+    """Logs a warning, and prints it to stderr if logging does not. Without daemons, stderr is the job's terminal."""
     log.warning("%s", text)
     handlers: list[object] = [*_handlers()] or [logging.lastResort]
     streams = [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]
@@ -142,7 +143,7 @@ def _send_save(**save: Any) -> None:
 
 
 def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: object) -> bool:
-    """Sends a message of this worker to the agent, with the fields after its names. Returns whether it has arrived."""
+    """Sends the agent a ``kind`` message with this worker's identity and ``fields``. Returns whether it arrived."""
     global _agent_is_away
     try:
         worker = WorkerEnvironment.for_reports()

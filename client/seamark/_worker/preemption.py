@@ -1,4 +1,4 @@
-"""The handler of SIGTERM, and the function of ``seamark.on_preemption``."""
+"""Handles SIGTERM and runs the ``seamark.on_preemption`` callback."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ _entered: list[AbstractContextManager[None]] = []
 
 
 def on_preemption(save: Callable[[], object]) -> None:
-    """Save an emergency checkpoint when this process's host goes away.
+    """Register a callback that saves an emergency checkpoint when this process is preempted (receives SIGTERM).
 
-    ``save`` is called once, in the main thread, at the first ``call.ping()`` after SIGTERM. Then the process exits with
-    code 143. No restart interrupts it, but the agent kills the process after 30 s, or as a cloud's notice allows.
+    ``save`` is called once, in the main thread, at the first ``call.ping()`` after SIGTERM. The process then exits with
+    code 143. Restarts do not interrupt the callback, but the agent kills the process after 30 s, or after the time that
+    the cloud's preemption notice allows.
 
-    A rank that waits in a collective for a rank that has left can't save. If your state is spread over ranks, let them
-    decide together: share ``preempted()`` with an ``all_reduce``.
+    A rank that is blocked in a collective with a rank that has already exited can't save. If your state is sharded,
+    have the ranks decide together by passing ``preempted()`` through an ``all_reduce``.
 
-    Call this in the main thread. A second call replaces ``save``. If the script has its own handler for SIGTERM, that
-    one runs first.
+    Call this function in the main thread. Calling it again replaces ``save``. If the script has its own SIGTERM
+    handler, that handler runs first.
 
     Args:
         save: writes the checkpoint, for example with ``seamark.checkpoints.save``.
 
     Raises:
-        RuntimeError: this is not the main thread.
+        RuntimeError: the first call was not made in the main thread.
     """
     global _save
     _install_handler()
@@ -54,9 +55,10 @@ def on_preemption(save: Callable[[], object]) -> None:
 
 
 def preempted() -> bool:
-    """Whether this process has received SIGTERM, for a loop that saves and ends by itself.
+    """Return whether this process has received SIGTERM.
 
-    Call it once before the loop: from the first call on, SIGTERM does not end the process any more.
+    Use this in a loop that saves a checkpoint and exits by itself. Call it once before the loop: the first call
+    installs a signal handler, after which SIGTERM no longer terminates the process.
 
     Raises:
         RuntimeError: the first call was not made in the main thread.
@@ -71,13 +73,13 @@ def has_sigterm() -> bool:
 
 
 def take_sigterm_back() -> None:
-    """Handles SIGTERM as after ``preempted()`` again, when a framework has replaced the handler by its own."""
+    """Reinstalls Seamark's SIGTERM handler, if it was active, after a framework has replaced it."""
     if _handler_installed:
         signal.signal(signal.SIGTERM, _on_sigterm)
 
 
 def end_at_sigterm() -> None:
-    """Undoes ``preempted()``: SIGTERM ends this process at once again, also one that it has received already.
+    """Undoes ``preempted()``, so that SIGTERM terminates the process again, even if it was already received.
 
     If the script has called ``on_preemption``, nothing changes. Its own handler does not get the signal again.
     """
@@ -90,7 +92,10 @@ def end_at_sigterm() -> None:
 def attach(
     ping_hook: Callable[[Callable[[], None]], None] | None, atomic: Callable[[], AbstractContextManager[None]]
 ) -> None:
-    """For the wrapper: ``ping_hook`` has its argument called at the next ping, ``atomic`` delays restarts."""
+    """Connects the preemption callback to the running loop.
+
+    ``ping_hook`` schedules its argument for the next ping, and ``atomic`` defers restarts.
+    """
     global _call_at_ping, _atomic
     _call_at_ping, _atomic = ping_hook, atomic
     _schedule()
@@ -124,8 +129,8 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     _schedule()
     if _save is not None and _call_at_ping is None:
         log.warning(
-            "SIGTERM: the function of on_preemption() waits for a ping(), but no wrapped function or tracked loop "
-            "runs now. A loop without these has to ask seamark.preempted() and save by itself"
+            "SIGTERM: the on_preemption() callback waits for a ping(), but no wrapped function or tracked loop "
+            "is running. Any other loop has to check seamark.preempted() and save by itself"
         )
     if _handler_before is not None:
         _handler_before(number, frame)
@@ -148,11 +153,11 @@ def _save_and_exit() -> None:
         _schedule()
         raise
     _entered.append(block)
-    log.warning("this host goes away (SIGTERM): saving a checkpoint")
+    log.warning("this host is being preempted (SIGTERM): saving a checkpoint")
     try:
         assert _save is not None
         _save()
     except (Exception, RestartInterrupt) as error:
         log.exception("the checkpoint could not be saved")
-        tell_user(f"the function of on_preemption() has failed, and its state is not saved: {error!r}")
+        tell_user(f"the on_preemption() callback has failed, and its state is not saved: {error!r}")
     sys.exit(EXIT_CODE)

@@ -1,8 +1,8 @@
 """The progress page: one page of shared memory in which a worker reports its progress to its agent.
 
-The worker writes, the agent reads, and neither waits for the other. The page is a memfd that the keeper creates, seals
-against resizing, and passes to the worker as the descriptor in ``SEAMARK_PROGRESS_FD``. Every field is one aligned
-8-byte word in the machine's byte order, so a reader sees an old or a new value, but never a mixture.
+The worker writes, the agent reads, and neither waits for the other. The page is a memfd that the fork server creates,
+seals against resizing, and passes to the worker as the descriptor in ``SEAMARK_PROGRESS_FD``. Every field is one
+aligned 8-byte word in the machine's byte order, so a reader sees an old or a new value, but never a mixture.
 
 This module only knows the layout. The agent decides what the values mean, for example which counter is late.
 """
@@ -31,7 +31,7 @@ MEMFD_NAME = "seamark-progress"
 MAX_CANARIES = 4
 MOST_LAUNCHED = 64
 LONGER = 30
-"""The factor for the idle timeout of a slow line. By default that gives the 30 minutes of torch's Gloo collectives."""
+"""The idle timeout multiplier for a line known to be slow. By default it gives 30 minutes, like Gloo's timeout."""
 
 _MAGIC = int.from_bytes(b"SEAMARK", "big")
 _VERSION = 1
@@ -71,14 +71,14 @@ _LEASE, _BATCH, _START, _STOP = range(508, 512)
 
 
 def incarnation_hash(incarnation: str) -> int:
-    """The 64 bits that represent an incarnation in the page; 0 for none."""
+    """Returns the 64-bit hash that represents an incarnation in the page, or 0 for an empty string."""
     if not incarnation:
         return 0
     return int.from_bytes(hashlib.blake2b(incarnation.encode(), digest_size=8).digest(), "big")
 
 
 def name_words(name: str) -> memoryview[int]:
-    """A section's name as it is in the page, cut to 48 bytes."""
+    """Encodes a section name for the page, truncated to 48 bytes."""
     return memoryview(name.encode()[: 8 * _NAME_WORDS].ljust(8 * _NAME_WORDS, b"\0")).cast("Q")
 
 
@@ -100,7 +100,7 @@ def create() -> int:
 
 
 class Phase(enum.IntEnum):
-    """What a worker's wrapper does, as far as it matters to the agent."""
+    """The state of a worker's wrapper, as far as it matters to the agent."""
 
     OUTSIDE = 0
     """Neither in a wrapped function nor in a tracked loop, or the script has suspended the timeouts."""
@@ -121,11 +121,11 @@ class Timeouts(NamedTuple):
     hard: float = 0.0
     """How long a rank may show no sign of life before it is killed."""
     grace: float = 0.0
-    """Between SIGTERM and SIGKILL."""
+    """How long the agent waits between SIGTERM and SIGKILL."""
     initial: float = 0.0
-    """Until the first ``ping()`` of an iteration."""
+    """How long a rank may take until the first ``ping()`` of an iteration."""
     outside: float = 0.0
-    """Between two sections, once there was one."""
+    """How long a rank may spend between two sections. It applies only after the first section."""
     safety: float = 0.0
     """If set, a limit is computed: this many times the longest observed duration, if that is less than the given
     limit."""
@@ -136,7 +136,7 @@ class Timeouts(NamedTuple):
 
     @property
     def longer_idle(self) -> float:
-        """What holds instead of ``idle`` in a step with a slow line."""
+        """The extended idle timeout, which replaces ``idle`` in a step that reaches a line known to be slow."""
         longer = LONGER * self.idle
         return max(self.idle, min(longer, self.stepless or longer))
 
@@ -145,9 +145,9 @@ class OpenSection(NamedTuple):
     """An open section of a worker."""
 
     number: int
-    """The number of this opening. A worker never uses a number twice."""
+    """The sequence number of this entry into a section. A worker never reuses a number."""
     timeout: float
-    """Seconds; 0.0 for no limit of its own."""
+    """The section's timeout in seconds; 0.0 if it has none of its own."""
     name: str
 
 
@@ -166,19 +166,19 @@ class Identity(NamedTuple):
     """The worker that a page belongs to."""
 
     door: str
-    """The address of the worker's agent."""
+    """The socket address of the worker's agent."""
     job: str
     member: str
     incarnation: str
     pid: int
     start_time: int
-    """In clock ticks since boot. Together with the process id it identifies a process."""
+    """The process's start time in clock ticks since boot. Together with the pid, it identifies the process."""
     mark: int
-    """The mark by which all processes are found that the worker has started (``_base/marks.py``)."""
+    """The tag used to find all processes that the worker has started (``_base/marks.py``)."""
 
 
 class ListedRank(NamedTuple):
-    """A process below the worker that has become a rank (``launched.py``). ``page`` is its own descriptor."""
+    """A descendant of the worker that is a rank (``launched.py``). ``page`` is its progress page's descriptor."""
 
     pid: int
     page: int
@@ -186,7 +186,7 @@ class ListedRank(NamedTuple):
 
 
 class KeptSnapshots(NamedTuple):
-    """What rank 0 knows of the snapshots. The fields are those of ``SnapshotReport`` after the first."""
+    """The snapshot status that rank 0 reports. The fields match ``SnapshotReport``, without its first field."""
 
     in_memory: int
     on_other_host: int
@@ -245,7 +245,7 @@ class ProgressPage:
     turns = _Number(_TURNS)
     """How often the thread that talks to the agent has run Python; 0 for a worker of an older release."""
     moves = _Number(_MOVES)
-    """How often the main thread was then not in an endless loop; 0 for a worker of an older release."""
+    """How many checks found the main thread outside an infinite loop; 0 for a worker of an older release."""
     monitor = _Number(_MONITOR)
     """The native id of the thread that talks to the agent; 0 if unknown."""
     uses_gpu = _Flag(_GPU)
@@ -359,7 +359,7 @@ class ProgressPage:
             at_ping()
 
     def count_batch(self) -> None:
-        """Count a batch that is loaded on the way back to a position. It shows progress, but is no moment to save."""
+        """Counts a batch loaded while fast-forwarding a DataLoader. Unlike `ping`, this never triggers a save."""
         self._words[_PINGS] += 1
 
     def saved(self, step: int) -> None:
@@ -368,13 +368,13 @@ class ProgressPage:
         self.checkpoint = max(self.checkpoint, step)
 
     def add_step_time(self, step: float, compute: float) -> None:
-        """Note the seconds of a step, and those of them in which the worker has computed."""
+        """Records a step's total duration and its compute time, in seconds."""
         whole, part = (min(max(round(seconds * 1e6), 0), _HALF_WORD) for seconds in (step, compute))
         self._words[_STEP_TIMES[self._words[_STEPS_TIMED] % len(_STEP_TIMES)]] = whole << 32 | part
         self._words[_STEPS_TIMED] += 1
 
     def step_times(self, known: int) -> tuple[int, list[tuple[float, float]]]:
-        """How many steps were measured, and those after the first ``known`` that the page still has."""
+        """Returns the number of measured steps, and the timings after the first ``known`` that are still stored."""
         count, room = self._words[_STEPS_TIMED], len(_STEP_TIMES)
         words = [self._words[_STEP_TIMES[number % room]] for number in range(max(known, count - room), count)]
         return count, [((word >> 32) / 1e6, (word & _HALF_WORD) / 1e6) for word in words]
@@ -402,16 +402,16 @@ class ProgressPage:
         self.sign()
 
     def be_patient_after(self, pings: int) -> None:
-        """Ask for the longer idle timeout in the step after so many pings. The next ping or phase ends that."""
+        """Requests the extended idle timeout while the ping count equals ``pings``. The next ping or phase ends it."""
         self._words[_SLOW_PING] = pings + 1
 
     @property
     def is_patient(self) -> bool:
-        """Whether the longer idle timeout holds."""
+        """Whether the extended idle timeout currently applies."""
         return self._words[_SLOW_PING] == self._words[_PINGS] + 1
 
     def sign(self) -> None:
-        """Count a sign of life of the main thread that is no progress of the training."""
+        """Counts a sign of life of the main thread, without counting it as training progress."""
         self._words[_SIGNS] += 1
 
     def turn(self, thread_id: int, *, uses_gpu: bool) -> None:
@@ -425,7 +425,7 @@ class ProgressPage:
         self._words[_MOVES] += 1
 
     def cell_of_signs(self) -> ctypes.c_uint64:
-        """The counter of signs, for a C function that increments it."""
+        """Returns the `signs` counter as a ctypes value, so that a C function can increment it."""
         mapping = self._words.obj
         assert isinstance(mapping, mmap.mmap | bytearray)
         return ctypes.c_uint64.from_buffer(mapping, 8 * _SIGNS)
@@ -446,7 +446,7 @@ class ProgressPage:
         self._words[_GOODBYE] = 1
 
     def take_in_hand(self, what: InHand | None) -> None:
-        """Note what the worker works on now; None for nothing. After a crash the agent reads it here."""
+        """Records which data shard and batch the worker is processing, or None. The agent reads this after a crash."""
         self._words[_LEASE] = 0
         if what is not None:
             self._words[_BATCH], self._words[_START], self._words[_STOP] = what.batch + 1, what.start, what.stop
@@ -515,7 +515,7 @@ class ProgressPage:
 
     @property
     def identity(self) -> Identity | None:
-        """The worker that this page belongs to; None if no keeper made the page, or one of an older release."""
+        """The worker that this page belongs to; None if the page was not created by a recent enough fork server."""
         text = bytes(self._words[_NAMES:])[: self._words[_NAMES_BYTES]]
         if not text:
             return None
@@ -524,7 +524,10 @@ class ProgressPage:
 
     @property
     def launched(self) -> list[ListedRank]:
-        """The ranks of the latest training below the worker. They write this list themselves, one at a time."""
+        """The worker's descendants that are ranks of the latest run.
+
+        They update this list themselves, one at a time.
+        """
         mask, words = (1 << _FIELD_BITS) - 1, itertools.takewhile(bool, map(self._words.__getitem__, _LAUNCHED))
         return [ListedRank(word >> 2 * _FIELD_BITS, word >> _FIELD_BITS & mask, word & mask) for word in words]
 
@@ -536,7 +539,7 @@ class ProgressPage:
 
     @property
     def snapshots(self) -> KeptSnapshots | None:
-        """None unless the worker is rank 0 of a training."""
+        """The snapshot status of the current run; None unless this worker is its rank 0."""
         is_set, in_memory, on_other_host, microseconds, millionths, *flags, left = map(
             self._words.__getitem__, _SNAPSHOTS
         )
@@ -554,7 +557,7 @@ class ProgressPage:
 
     @property
     def is_between_loops(self) -> bool:
-        """Whether the worker says when it trains, and does not train now."""
+        """Whether the worker uses ``track`` or the wrapper, and is currently outside the monitored code."""
         return (self.tracked or self.wrapped) and self.phase == Phase.OUTSIDE
 
     @property

@@ -1,4 +1,4 @@
-"""Notes how far a training function gets, also if it never calls ``ping()``.
+"""Records signs of a training function's progress, even if it never calls ``ping()``.
 
 The worker writes these signs to its progress page. After a fault its agent reports them, and the coordinator decides
 whether restarts still help (``seamarkd.coordinator.model.restart_limits``).
@@ -23,11 +23,11 @@ if TYPE_CHECKING or "torch" in sys.modules:
     from seamark._worker.compute_time import ComputeTimer
 
 SUMMED = 8
-"""Parameters whose sums stand for the weights of a model."""
+"""The number of parameters whose sums serve as a fingerprint of the model's weights."""
 
 
 class ProgressSigns:
-    """The signs of one worker.
+    """Records one worker's optimizer steps, saves and errors on its progress page.
 
     A save alone proves nothing, because a script that does not resume writes the same checkpoints after each restart.
     So a save comes with a checksum of the weights with which the function began.
@@ -59,7 +59,7 @@ class ProgressSigns:
         torch.serialization.register_package(-71, lambda storage: self.saved(), lambda storage, location: None)
 
     def begin(self, call: int) -> None:
-        """The function is entered; ``call`` counts the wrapped calls of the script."""
+        """Resets the progress counters on entering the function. ``call`` is the index of the wrapped call."""
         page = self._page
         page.call, page.pings_at_entry, self._sums = call + 1, page.pings, []
         page.optimizer_steps = page.collectives = page.saved_step = page.weights = page.error = 0
@@ -82,7 +82,7 @@ class ProgressSigns:
                 self._sums = [_local(parameter.detach()).sum() for parameter in trained[-SUMMED:]]
 
     def saved(self) -> None:
-        """The script has saved something, and has not said at which step."""
+        """Records that the script saved something at an unknown step."""
         self._page.has_saved = True
         if self._sums and not self._page.weights and self._page.shared:
             with suppress(Exception):
@@ -92,19 +92,22 @@ class ProgressSigns:
                 self._page.weights = checksum([total.item() for total in self._sums])
 
     def fault(self, error: str, collectives: int, *, interrupted: bool) -> None:
-        """A fault has ended the function; ``error`` is the exception of this rank, or of the one that interrupts it."""
+        """Records the failure that ended the function.
+
+        ``error`` is the exception text of this rank, or of the rank whose failure interrupted it.
+        """
         self._page.error = checksum(error.partition("\n")[0])
         self._page.collectives, self._page.interrupted = collectives, interrupted
 
 
 @functools.cache
 def signs_of(page: ProgressPage) -> ProgressSigns:
-    """The signs that go to this page. All calls in a process share them, because torch keeps their hooks."""
+    """Returns the `ProgressSigns` for ``page``. All calls in a process share it, because torch keeps its hooks."""
     return ProgressSigns(page)
 
 
 def checksum(value: object) -> int:
-    """A positive number that stands for numbers and texts."""
+    """Returns a positive checksum of a value made of numbers and strings."""
     return zlib.crc32(ascii(value).encode()) + 1
 
 

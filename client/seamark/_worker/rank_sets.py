@@ -1,8 +1,8 @@
-"""Which processes below the workers of a host count as ranks, and whose snapshots they get. These rules are pure.
+"""Pure rules for which subprocesses of a host's workers count as ranks, and which snapshots they restore.
 
 A *set* is the ranks of one process group, or a single process without a group. A command may start several sets in
-turn, as a shell script with two trainings does. After a fault it starts them all again, so a set is known by its
-number. Sets that train at the same time have no such order.
+sequence, such as a shell script with two training runs. After a failure it starts them all again, so a set is
+identified by its sequence number. Sets that train concurrently have no such order.
 """
 
 from __future__ import annotations
@@ -12,20 +12,21 @@ from collections.abc import Collection
 import msgspec
 from msgspec.structs import replace
 
-SIDE_PROCESS = "a rank has started its process, which is therefore no rank itself"
+SIDE_PROCESS = "it runs in a subprocess of a rank, which is not a rank itself"
 SIDE_BY_SIDE = (
-    "the command runs several trainings at the same time, which can't be told apart after a fault: start a job for each"
+    "the command has several training runs at the same time, which can't be told apart after a fault: "
+    "start a job for each"
 )
 
 
 class RankSets(msgspec.Struct, frozen=True):
-    """What the host's memory knows of them.
+    """The record of a job's rank sets, which is stored in host memory.
 
     Attributes:
-        generation: of the job, in which the next four were written.
-        number: of the latest set, from 1.
-        token: what its ranks have in common.
-        pids: those of its ranks on this host.
+        generation: the job generation in which ``number``, ``token``, ``pids`` and ``starts`` were written.
+        number: the sequence number of the latest set, from 1.
+        token: the id that the ranks of the latest set share.
+        pids: the process ids of that set's ranks on this host.
         starts: how many processes of each kind have started.
         commands: by number, a checksum of the arguments of the set that has left snapshots.
         are_side_by_side: whether two sets of this job have ever trained at the same time.
@@ -52,7 +53,10 @@ class RankSets(msgspec.Struct, frozen=True):
         return self.number + (token != self.token)
 
     def admit(self, token: str, pid: int, ancestors: Collection[int], command: int) -> tuple[RankSets, str]:
-        """A training begins in a process. Returns what is known then, and why the process is no rank, if it is none."""
+        """Registers a process that starts a run.
+
+        Returns the updated record, and the reason why the process can't be a rank, which is empty if it can.
+        """
         if not (number := self.number_for(token)):
             if any(rank in ancestors for rank in self.pids):
                 return self, SIDE_PROCESS
@@ -61,11 +65,11 @@ class RankSets(msgspec.Struct, frozen=True):
         return replace(self, number=number, token=token, pids=(*self.pids, pid), commands=commands), ""
 
     def outdated(self, number: int, command: int) -> list[int]:
-        """The sets whose snapshots have to go when a new one begins.
+        """Returns the sets whose snapshots must be dropped when set ``number`` starts.
 
-        A restarted command may leave out the trainings that it has finished, and then the numbers shift. So only one
-        set has snapshots, and a later set must have the same arguments as before. The first one may have others, such
-        as a directory with the time in its name.
+        A restarted command may skip the runs that it has finished, which shifts the numbers. So only one set keeps
+        snapshots, and a later set must have the same arguments as before. The first set's arguments may change, for
+        example if a directory name contains a timestamp.
         """
         is_another = number > 1 and self.commands.get(number) != command
         return list(range(1, number + is_another))

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class UnwrappedCall(Call):
-    """A call without restarts in process. It needs no signal, so any thread can make it."""
+    """The `Call` for loops without in-process restarts. It needs no signal, so any thread can create it."""
 
     def __init__(self) -> None:
         self.page = worker_page(os.environ.get(INCARNATION, ""))
@@ -34,7 +34,7 @@ class UnwrappedCall(Call):
         self._has_stepped = False
 
     def handle_preemption(self) -> None:
-        """From now on, the function of ``seamark.on_preemption`` runs at this call's ``ping()``."""
+        """Makes this call's ``ping()`` run the ``seamark.on_preemption`` callback after SIGTERM."""
         preemption.attach(self._call_at_ping, self._interrupter.atomic)
 
     def _call_at_ping(self, action: Callable[[], None]) -> None:
@@ -50,12 +50,12 @@ class UnwrappedCall(Call):
 
 
 class _Calls:
-    """The calls of this process."""
+    """The registry of this process's active `Call` objects."""
 
     def __init__(self) -> None:
         self.running: list[Call] = []
         self.whole: UnwrappedCall | None = None
-        """The call of loops that are in no function of Seamark."""
+        """The call shared by loops that run outside any wrapped function."""
         self.loops: UnwrappedLoops | None = None
 
 
@@ -65,14 +65,14 @@ os.register_at_fork(after_in_child=_process.__init__)  # type: ignore[misc]
 
 
 def current_call() -> Call:
-    """The call of the wrapped function that runs. Without one, a call that stands for the whole process.
+    """Returns the `Call` of the running wrapped function or, outside of one, a call for the whole process.
 
     Raises:
-        ValueError: a variable that sets a timeout is not valid.
+        ValueError: an environment variable that sets a timeout is not valid.
     """
     if not _process.running and _process.whole is None:
         if reason := why_no_rank():
-            tell_user(f"this training gets no snapshots in memory, because {reason}")
+            tell_user(f"this run gets no snapshots in memory, because {reason}")
         _process.whole = UnwrappedCall()
     call = _process.running[-1] if _process.running else _process.whole
     assert call is not None
@@ -83,7 +83,10 @@ def current_call() -> Call:
 
 
 def why_no_rank() -> str:
-    """Call it when a training begins. Empty if this process is a rank, which one below a worker becomes here."""
+    """Returns why this process can't be a rank, or an empty string if it is one.
+
+    Call it when a run starts: it also registers a worker's subprocess as a rank.
+    """
     return "" if _process.running else launched.begin_training()
 
 
@@ -109,7 +112,7 @@ def running(call: Call) -> Iterator[None]:
 
 @contextmanager
 def watched(call: Call) -> Iterator[None]:
-    """Within the block, the agent looks for hangs as in a wrapped function. Blocks may be nested, and end late."""
+    """Enables hang detection in the block, as in a wrapped function. Blocks may be nested, and may exit late."""
     if not isinstance(call, UnwrappedCall) or not all(isinstance(other, UnwrappedCall) for other in _process.running):
         yield
         return

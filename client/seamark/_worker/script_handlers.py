@@ -18,24 +18,24 @@ from seamark._worker.step_hooks import STEP_HOOKS
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PATIENCE = 100
-"""If a handler sets no flag that can be seen, and so many steps follow, its signal was no request to stop."""
+"""If a handler sets no visible flag and more than this many steps follow, its signal was not a stop request."""
 
 Flag = Callable[[], bool]
 """Returns whether a variable still has the value that a handler has given it."""
 
 
 class FlagWatcher(Protocol):
-    """Decides which of the script's variables a snapshot has."""
+    """Keeps variables that a signal handler sets out of snapshots."""
 
     def before_handler(self, handler: Any) -> Callable[[], list[Flag]]:
-        """Returns a function for afterwards, which keeps the handler's changes out of snapshots and returns them.
+        """Returns a function to call after ``handler``, which excludes its changes from snapshots and returns them.
 
         Neither function may be compiled: the signal can come inside of ``torch.compile``.
         """
 
 
 class Request(NamedTuple):
-    """The last signal of a number: the step in which it came, and what its handler has set."""
+    """The latest delivery of a signal: the step in which it arrived, and the flags that its handler has set."""
 
     step: int
     flags: list[Flag]
@@ -46,7 +46,10 @@ _requests: dict[int, Request] = {}
 
 
 def install() -> None:
-    """From now on, the handlers that the script sets are watched. It still gets its own functions back."""
+    """Patches ``signal`` to observe the handlers that the script installs.
+
+    The script still gets its own unwrapped functions back.
+    """
     set_handler, get_handler = signal.signal, signal.getsignal
 
     def watching_signal(signalnum: int, handler: Any) -> Any:
@@ -71,7 +74,7 @@ def stop_request() -> int:
 
 
 def forget_requests() -> None:
-    """Call it when a training has come to its last step, so that no signal but SIGTERM can mean a stop."""
+    """Discards all stop requests except SIGTERM. Call it when a run reaches its last step."""
     for number in _requests.keys() - {signal.SIGTERM}:
         del _requests[number]
 

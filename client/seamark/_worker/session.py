@@ -86,7 +86,7 @@ _process = _SessionHistory()
 
 
 class Session:
-    """The connection of one worker.
+    """A worker's connection to its agent for one wrapped call.
 
     Args:
         environment: this worker's place in the job.
@@ -94,7 +94,7 @@ class Session:
             until it returns True, which means that the main thread has left the function. After a failure of the
             monitor thread itself it gets ``EVERY_ITERATION``.
         on_turn: called on the monitor thread at least every ``turn`` seconds.
-        turn: seconds. Each call wakes the thread, which takes time from the training.
+        turn: the interval of ``on_turn`` in seconds. Each call wakes the thread, which takes time from training.
     """
 
     def __init__(
@@ -216,12 +216,12 @@ class Session:
         self._outbox.close()
 
     def rest(self, seconds: float) -> None:
-        """Wait, or raise as ``check`` does as soon as this call can't go on."""
+        """Sleeps for ``seconds``, but raises like ``check`` as soon as the wrapped call can't continue."""
         self._over.wait(seconds)
         self.check()
 
     def check(self) -> None:
-        """Raise if this call can't go on.
+        """Raises if the wrapped call can't continue.
 
         Raises:
             RestartAbort: the whole job was ended.
@@ -252,7 +252,7 @@ class Session:
     def _serve(self) -> None:
         try:
             be_prompt()
-            warn = partial(log.warning, "dropped a frame of the agent: %s")
+            warn = partial(log.warning, "dropped a frame from the agent: %s")
             agent = AgentClient(self._address, self._worker.incarnation, outbox=self._outbox, on_unreadable=warn)
             try:
                 self._talk(agent)
@@ -284,7 +284,7 @@ class Session:
                 self._send(agent, pending)
 
     def _fail(self, error: Exception) -> None:
-        """End the call after a failure of this thread, wherever the main thread is."""
+        """Ends the wrapped call after a failure of the monitor thread, wherever the main thread is."""
         broken = AgentConnectionError(
             "the thread that talks to this node's agent has failed, so this rank would not hear of failures: "
             f"{type(error).__name__}: {error}"
@@ -317,7 +317,9 @@ class Session:
 
     def _send(self, agent: AgentClient, message: Message) -> None:
         if not agent.send(message):
-            log.warning("the agent does not read: %s was dropped; a request is repeated", type(message).__name__)
+            log.warning(
+                "the agent is not reading messages: %s was dropped; requests are retried", type(message).__name__
+            )
 
     def _handle(self, message: Message) -> None:
         match message:

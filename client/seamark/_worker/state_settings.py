@@ -1,4 +1,4 @@
-"""The variables with which a user bounds the time, the disk and the network that a training's state takes."""
+"""The environment variables that limit the time, disk space and bandwidth used by snapshots and checkpoints."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ Overhead = float | Literal["auto"] | None
 
 
 class StateSettings(NamedTuple):
-    """Their values. ``never`` is an infinite number of seconds.
+    """The snapshot and checkpoint settings from the environment. ``never`` is parsed as infinite seconds.
 
     Attributes:
         max_overhead: as in `seamark.track`.
-        save_every: seconds between two saves; None to go by their cost and the failures.
-        kept_saves: how many stay on the disk.
-        mirror_every: the least seconds between two copies to another host; None as for saves.
-        mirror_interface: the network interface for these copies; empty for that of all Gloo groups.
+        save_every: seconds between checkpoints; None to derive the interval from their cost and the failure rate.
+        kept_saves: the number of checkpoints to keep.
+        mirror_every: the minimum seconds between copies to another host; None to derive it as for checkpoints.
+        mirror_interface: the network interface for these copies; empty to use the same one as other Gloo groups.
         save_timeout: seconds that a save may take when the job is stopped.
-        keep_hours: one further checkpoint stays for every so many hours.
+        keep_hours: if set, one additional checkpoint is kept for each period of this many hours.
     """
 
     max_overhead: Overhead = "auto"
@@ -47,7 +47,10 @@ class StateSettings(NamedTuple):
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
-        """Raises a ValueError if a variable is not valid. An empty one has its default."""
+        """Parses the settings from ``environ``, with defaults for empty values.
+
+        Raises a ValueError on an invalid one.
+        """
         settings = cls()
         for variable, parse in _PARSERS.items():
             if text := environ.get(variable, "").strip():
@@ -66,34 +69,34 @@ def _share(text: str) -> Overhead:
     with contextlib.suppress(ValueError):
         if 0 < (share := float(text)) <= 1:
             return share
-    raise ValueError("is no share of the time: set it to a number such as 0.02, or to none or auto")
+    raise ValueError("is not a fraction of the time: set it to a number such as 0.02, or to none or auto")
 
 
 def _seconds(text: str) -> float:
     with contextlib.suppress(ValueError):
         if (seconds := math.inf if text.lower() == "never" else float(text)) >= 0:
             return seconds
-    raise ValueError("is no number of seconds: set it to 0 or more, such as 60, or to never")
+    raise ValueError("is not a number of seconds: set it to 0 or more, such as 60, or to never")
 
 
 def _hours(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 < (hours := float(text)) < math.inf:
             return hours
-    raise ValueError("is no number of hours: set it to more than 0, such as 6 or 0.5")
+    raise ValueError("is not a number of hours: set it to more than 0, such as 6 or 0.5")
 
 
 def _count(text: str) -> int:
     if text.isdecimal() and int(text) > 0:
         return int(text)
-    raise ValueError("is no number of saves: set it to a whole number, 1 or more")
+    raise ValueError("is not a number of checkpoints: set it to a whole number, 1 or more")
 
 
 def _interface(text: str) -> str:
     names = sorted(name for name, addresses in interface_addresses().items() if addresses)
     if text in names:
         return text
-    raise ValueError(f"is no network interface with an address on this host: set it to one of {', '.join(names)}")
+    raise ValueError(f"is not a network interface with an address on this host: set it to one of {', '.join(names)}")
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {

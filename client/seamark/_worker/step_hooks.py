@@ -1,4 +1,4 @@
-"""What all hooks in a training step share: whether they observe the script or only count, and the time they take."""
+"""State shared by all per-step hooks: whether they observe the script or only count, and the time they take."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class StepHooks:
-    """The shared values of this process.
+    """The process-wide state of Seamark's per-step hooks.
 
     Attributes:
         step: the number of the step in progress.

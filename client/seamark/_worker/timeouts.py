@@ -11,12 +11,12 @@ from seamark._base.exceptions import TimeoutError
 from seamark._worker.progress import Timeouts
 
 IDLE, STEP, HARD, GRACE = 60.0, 3600.0, 90.0, 5.0
-"""The defaults, in seconds."""
+"""The default timeouts, in seconds."""
 MORE_TIME = (
     "put the line into `with seamark.section(NAME, timeout=SECONDS):`, "
     "or raise SEAMARK_IDLE_TIMEOUT (with seamark.Wrapper: idle_timeout)"
 )
-"""The cure for slow work that looks like a hang."""
+"""The fix that messages suggest for slow work that looks like a hang."""
 
 
 def seconds(duration: float | timedelta) -> float:
@@ -28,9 +28,9 @@ def seconds(duration: float | timedelta) -> float:
 
 
 def call_within(timeout: float, what: str, function: Callable[[], object]) -> None:
-    """Call a function on another thread, and wait for its end. Its exceptions are raised here.
+    """Calls ``function`` in another thread, waits for it, and re-raises its exceptions.
 
-    After ``timeout`` seconds a TimeoutError is raised, with the name ``what``, and the thread goes on.
+    After ``timeout`` seconds, raises a TimeoutError that names ``what``. The thread keeps running.
     """
     raised: list[BaseException] = []
 

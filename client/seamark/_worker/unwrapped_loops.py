@@ -1,8 +1,8 @@
-"""What a worker does for its agent in loops of `seamark.track` outside of ``seamark.Wrapper``.
+"""Reports to the agent for `seamark.track` loops that run outside ``seamark.Wrapper``.
 
-The agent finds hangs by the progress page. A thread of the worker shows signs of life there, says where the rank is
-when the agent asks, and reports where the state has come from. Its socket has an identity of its own, so that the
-script can also call wrapped functions.
+The agent detects hangs through the progress page. A background thread in the worker records signs of life there,
+reports the rank's location on request, and reports where the state was restored from. Its socket has its own identity,
+so that the script can also call wrapped functions.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabout
 from seamark.protocol.sockets import check_address
 
 PEER_PATIENCE = 2.0
-"""Seconds that a rank holds back an error which only says that another rank is gone."""
+"""Seconds by which a rank delays an error that merely reports a lost peer."""
 POLL_INTERVAL = 0.01
 
 
@@ -59,11 +59,11 @@ def _seconds(environ: Mapping[str, str], name: str, default: float) -> float | N
     with suppress(ValueError):
         if 0 < (seconds := float(text or default)) < 1e9:
             return seconds
-    raise ValueError(f"{name}={text} is no timeout: set it to seconds above 0, or to none")
+    raise ValueError(f"{name}={text} is not a valid timeout: set it to seconds above 0, or to none")
 
 
 class UnwrappedLoops:
-    """The unwrapped loops of a worker whose agent reads this page."""
+    """Provides hang detection and restart reports for a worker's loops outside the wrapper."""
 
     def __init__(self, page: ProgressPage) -> None:
         self._page = page
@@ -85,7 +85,7 @@ class UnwrappedLoops:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """The timeouts count while any such block is open."""
+        """Enables the hang timeouts for as long as at least one `watched` block is open."""
         block = object()
         if not self._open:
             self._page.timeouts = self._timeouts
@@ -99,7 +99,7 @@ class UnwrappedLoops:
             self._open.discard(block)
 
     def forget(self) -> None:
-        """Ends all open blocks. The generator of a loop that was left early may be closed much later."""
+        """Closes all open `watched` blocks, since the generator of a loop that was left early may linger."""
         if self._open:
             self._open.clear()
             self._page.watch_unwrapped_loop(False)
@@ -112,7 +112,7 @@ class UnwrappedLoops:
             self._outbox.post(self._timeline(stamps))
 
     def hold_back_errors_about_peers(self) -> None:
-        """Lets the script wait before it ends with an error like "connection closed by peer".
+        """Installs an excepthook that delays the exit after an error such as "connection closed by peer".
 
         The rank that has caused it is then reported first, and the restart ends this one before it prints a traceback
         that would only mislead. If no restart comes, the error is a cause of its own, and is printed.

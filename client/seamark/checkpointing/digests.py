@@ -64,7 +64,10 @@ def remember(found: tuple[int, ...], digest: str) -> None:
 
 
 def said_before(sentence: str) -> bool:
-    """Whether a process of this host has said this to the user before; if not, note it. False without an agent."""
+    """Returns whether a process on this host has already shown ``sentence``, and records it if not.
+
+    Always returns False without an agent.
+    """
     shared = os.environ.get(CHECKPOINT_DIGESTS)
     if not shared:
         return False
@@ -76,10 +79,10 @@ def said_before(sentence: str) -> bool:
 
 @contextmanager
 def turn(deadline: float | None) -> Iterator[None]:
-    """Let one process of this host at a time into the block, so that the others find the digests that it has computed.
+    """Holds a host-wide lock, so that one process computes digests and the others reuse them.
 
     Raises:
-        OutOfTimeError: it is still not this process's turn at the deadline.
+        OutOfTimeError: the lock was not acquired before the deadline.
     """
     shared = os.environ.get(CHECKPOINT_DIGESTS)
     if not shared:
@@ -109,7 +112,7 @@ def _keep(found: tuple[int, ...], digest: str) -> None:
 
 
 def _known(found: tuple[int, ...]) -> str | None:
-    """The digest that this process or, with an agent, another one of this host has found."""
+    """Returns the cached digest for a file `identity`, or None. With an agent, the cache is shared across the host."""
     shared = os.environ.get(CHECKPOINT_DIGESTS)
     if found not in _digests and shared:
         for known in _read(Path(shared)):
@@ -121,7 +124,7 @@ def _known(found: tuple[int, ...]) -> str | None:
 
 
 def _tell(what: object) -> None:
-    """Add a line to the file that the processes of this host share. If that fails, a checkpoint is read once more."""
+    """Appends a line to the host's shared digest cache. If that fails, a checkpoint is merely hashed again."""
     shared = os.environ.get(CHECKPOINT_DIGESTS)
     if not shared:
         return

@@ -1,4 +1,4 @@
-"""The names in a checkpoint directory, and how a file is renamed, locked and removed safely."""
+"""File naming in a checkpoint directory, and helpers to rename, lock and remove files safely."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def lock(descriptor: int, *, shared: bool = False) -> Claim:
 
 
 def is_called(descriptor: int, path: Path) -> bool:
-    """Whether the file still has that name. It may have been renamed or removed while it was being locked."""
+    """Returns whether ``path`` still refers to the open file, which may be renamed or removed while being locked."""
     try:
         return os.path.samestat(os.fstat(descriptor), os.lstat(path))
     except FileNotFoundError:

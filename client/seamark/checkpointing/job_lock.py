@@ -1,4 +1,7 @@
-"""Keeps two running jobs from saving in one directory. The ranks of a job share a lock on a file that names it."""
+"""Prevents two running jobs from saving to the same directory.
+
+A job's ranks hold a shared lock on a file that contains the job's label.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +24,24 @@ _locked: dict[str, BinaryIO] = {}
 
 
 class WrongDirectory(RestartAbort):
-    """Ends the job. Its saved steps would be mixed with those of another training, or be spread over directories."""
+    """Aborts the job because its checkpoint directory can't be used.
+
+    For example, its checkpoints would be mixed with another run's, or be spread over several directories.
+    """
 
 
 def new_job_label() -> str:
-    """Describes this run of the job to the user of another one. No other run has the same label."""
+    """Returns a unique, human-readable label for this launch of the job, which conflicting jobs show in errors."""
     return f"{os.environ.get(JOB, 'without a name')} (on {socket.gethostname()}, id {secrets.token_hex(4)})"
 
 
 def lock_directory(directory: str, job: str, *, is_checked: bool) -> None:
-    """Holds the lock until `unlock_all`. Where the directory can't be written, or has no locks, nothing is checked.
+    """Locks a checkpoint directory for ``job`` until `unlock_all`.
+
+    Nothing is checked if the directory is not writable or does not support locks.
 
     Raises:
-        WrongDirectory: it is checked, and a running job with another label has the lock.
+        WrongDirectory: ``is_checked`` is set, and a running job with a different label holds the lock.
     """
     if not directory or os.path.abspath(directory) in _locked:
         return
@@ -46,7 +54,7 @@ def lock_directory(directory: str, job: str, *, is_checked: bool) -> None:
         owner = content.decode(errors="replace").strip()
         if is_held and owner != job:
             raise WrongDirectory(
-                f"the running job {owner} saves its training in {directory}: end that job, or name another directory"
+                f"the running job {owner} saves its checkpoints in {directory}: end that job, or name another directory"
             )
         if owner != job:
             os.pwrite(descriptor, job.encode(errors="replace").ljust(len(content)), 0)
@@ -56,7 +64,7 @@ def lock_directory(directory: str, job: str, *, is_checked: bool) -> None:
 
 
 def last_job(directory: Path) -> str | None:
-    """The label of the job that has locked it last; None if that is not known."""
+    """Returns the label of the job that last locked ``directory``, or None if unknown."""
     with contextlib.suppress(OSError):
         for place in places(directory):
             return (place / NAME).read_text("utf-8", errors="replace").strip() or None
@@ -66,6 +74,6 @@ def last_job(directory: Path) -> str | None:
 # The script's threads have ended by then, and so have its saves.
 @atexit.register
 def unlock_all() -> None:
-    """Lets other jobs use the directories of this process."""
+    """Releases this process's locks on checkpoint directories."""
     while _locked:
         _locked.popitem()[1].close()

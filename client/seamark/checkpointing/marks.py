@@ -1,4 +1,4 @@
-"""The marker of a checkpoint: its content, and which files it proves to be Seamark's."""
+"""The ``.done`` marker, which records a checkpoint's size and checksum and proves that Seamark wrote the file."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 from typing import NamedTuple
 
 FORMATS = {1: ("sha256", 64), 2: ("xxh3_128", 32)}
-"""By the format of a marker, the name of its digest and the digits of that."""
+"""Maps a marker's format version to the name of its digest and the digest's length in hex digits."""
 MARKER_LIMIT = 512  # bytes; a marker has about 150
 PRECISIONS_NS = (1, 100, 1_000, 1_000_000, 1_000_000_000)
 """Precisions of file times: network file systems and archives such as tar store them less precisely than a local
@@ -27,8 +27,8 @@ class Marker(NamedTuple):
     """What Seamark has recorded about a ``.pt`` file.
 
     Attributes:
-        size: bytes of the file.
-        digest: of the file, in lower-case hexadecimal. Its length tells its kind.
+        size: the file size in bytes.
+        digest: the file's digest in lower-case hexadecimal. Its length identifies the algorithm.
         mtime_ns: when Seamark last wrote the file; None in a marker of release 0.1.0.
         adopted: the file existed with exactly this content before Seamark saved it, so it is not Seamark's.
     """
@@ -61,7 +61,7 @@ class Marker(NamedTuple):
 
 
 def is_sha256(digest: str) -> bool:
-    """Whether a digest is that of format 1."""
+    """Returns whether ``digest`` is a SHA-256 (marker format 1), judging by its length."""
     return len(digest) == FORMATS[1][1]
 
 

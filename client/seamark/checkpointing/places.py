@@ -1,7 +1,7 @@
-"""Where a save writes a checkpoint until it is complete: in a hidden directory that Seamark has created and signed.
+"""Manages the hidden temporary directory that holds a checkpoint while it is being written.
 
-Users' files can have any name, also one like Seamark's. So unfinished files don't lie beside them. All files in a
-signed directory are Seamark's, and `clean` may remove them.
+A user's files can have any name, including Seamark's, so temporary files are kept apart from them. Seamark *signs* the
+directory with a README. It owns all files in a signed directory, and `clean` may remove them.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ SIGNED = (
 
 
 def places(folder: Path) -> list[Path]:
-    """The signed directories in a checkpoint directory: usually one."""
+    """Returns Seamark's signed temporary directories in a checkpoint directory. There is usually one."""
     names = sorted(name for name in names_in(folder) if re.fullmatch(re.escape(NAME) + r"(-\d+)?", name))
     return [folder / name for name in names if _is_signed(folder / name)]
 
 
 def place_for_saving(folder: Path) -> Path:
-    """The signed directory, created if missing. A directory of this name without the signature is left alone."""
+    """Returns the signed temporary directory in ``folder``, creating it if needed.
+
+    An unsigned directory with the same name is left alone.
+    """
     for number in itertools.count(1):
         place = folder / (NAME if number == 1 else f"{NAME}-{number}")
         if _is_signed(place):

@@ -20,21 +20,21 @@ _log = logging.getLogger("seamark.checkpoints")
 
 
 class DamagedError(CheckpointError):
-    """The content of Seamark's file has changed, and no program has written it since: the disk is damaged."""
+    """A checkpoint's content changed although no program wrote to it, which indicates disk corruption."""
 
 
 class OverwrittenError(CheckpointError):
-    """The content has changed because another program has written the file since, so it is not Seamark's."""
+    """Another program overwrote a checkpoint, so Seamark no longer owns the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint whose file matches its marker.
+    """A valid checkpoint: a ``.pt`` file that matches the size and checksum in its ``.done`` marker.
 
     Attributes:
         path: the ``.pt`` file.
         step: the step at which it was saved.
-        size: bytes of the file.
+        size: the file size in bytes.
         sha256: digest of the file, in lower-case hexadecimal.
     """
 
@@ -89,25 +89,25 @@ def list_valid(directory: str | os.PathLike[str]) -> list[Checkpoint]:
 
 
 def verify(path: str | os.PathLike[str]) -> None:
-    """Read a whole ``.pt`` file and compare it with its marker.
+    """Verify a checkpoint by reading the whole ``.pt`` file and comparing it with its ``.done`` marker.
 
     Raises:
-        CheckpointError: it does not match its marker, or has none.
+        CheckpointError: the file can't be read, does not match its marker, or has no marker.
     """
     examine(Path(path), reread=True)
 
 
 def load(checkpoint: Checkpoint, map_location: Any = "cpu") -> Any:
-    """Load what was saved in a checkpoint that `latest` or `list_valid` has returned, in this process or another.
+    """Load and return the payload of a checkpoint.
 
-    It is loaded with ``weights_only=True``, so nothing in the file is executed. The content is not hashed again.
+    The file is loaded with ``weights_only=True``, so nothing in it is executed. Its checksum is not verified again.
 
     Args:
-        checkpoint: the checkpoint to load.
+        checkpoint: a checkpoint returned by `latest` or `list_valid`, in this or another process.
         map_location: the device for the tensors, as for `torch.load`.
 
     Raises:
-        CheckpointError: the file is gone, has another size, or torch refuses it.
+        CheckpointError: the file is missing or unreadable, its size has changed, or `torch.load` rejects it.
     """
     import torch
 

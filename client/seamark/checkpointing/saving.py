@@ -47,8 +47,10 @@ if TYPE_CHECKING:
 
 REMOVED_TOGETHER = 100
 WRITER_PATIENCE = 5.0
-"""Seconds that a save waits for another one of the same step. A killed process may take this long to free its
-memory."""
+"""Seconds that a save waits for a concurrent save of the same step.
+
+A killed process may take this long to free its memory.
+"""
 
 Occupant = Literal["nothing", "the same content", "this checkpoint"]
 
@@ -57,10 +59,10 @@ _log = logging.getLogger("seamark.checkpoints")
 
 
 class SaveGuard(Protocol):
-    """Knows whether what was written may have wrong values."""
+    """Rejects a checkpoint before it is published if its tensors may be corrupt."""
 
     def check(self, refusal: str) -> None:
-        """Raise a InvalidStateError that begins with this text, if it may."""
+        """Raises an InvalidStateError, prefixed with ``refusal``, if the written tensors may be corrupt."""
 
 
 def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep: int = 2) -> Path:
@@ -69,19 +71,21 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
         seamark.checkpoints.save("ckpt", step, {"model": model.state_dict(), "optimizer": optimizer.state_dict()})
 
     Args:
-        directory: the checkpoints of one writer; created if missing. Other files in it are not touched.
+        directory: the checkpoint directory, created if missing. Use one directory per writer. Other files in it are not
+            touched.
         step: the number of the step, 0 or more.
-        payload: tensors, numbers, strings and containers of them: what `load` can read without executing code.
+        payload: the object to save. It may contain tensors, numbers, strings and containers of these, which `load` can
+            read without executing code.
         keep: how many checkpoints to keep, this one included. Older ones are removed.
 
     Returns:
         The path of the ``.pt`` file.
 
     Raises:
-        CheckpointError: it could not be written (disk full, no permission), `load` would refuse the payload, the step
-            has a valid checkpoint with other content, a file that Seamark did not write has its name, or another
-            process is saving it, or a fault has aborted NCCL collectives, which leaves wrong values in tensors. Earlier
-            checkpoints are untouched.
+        CheckpointError: the file could not be written (disk full, no permission), `load` would reject the payload, the
+            step already has a valid checkpoint with different content, a file that Seamark did not write has the same
+            name, another process is saving this step, or a failure aborted NCCL collectives, which corrupts tensors.
+            Earlier checkpoints are untouched.
         ValueError: `step` is negative or `keep` is less than 1.
     """
     try:
@@ -104,10 +108,11 @@ def save_behind(
     streaming: Streaming | None = None,
     spared: Collection[int] = (),
 ) -> Path:
-    """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong.
+    """Saves a checkpoint like `save`, unless ``guard`` rejects it.
 
-    ``streaming`` is for Seamark's own states, which have only tensors and plain data. They get a fast digest in the
-    place of SHA-256 and the archive's CRCs, and are not read back.
+    Pass ``guard=None`` for a state that cannot be corrupt. ``streaming`` is for Seamark's own checkpoints, which
+    contain only tensors and plain data. They use a fast digest instead of SHA-256 and the zip archive's CRCs, and are
+    not read back.
     """
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
@@ -122,21 +127,22 @@ def save_behind(
         with writing():
             remove_older(folder, step, keep - 1, spared)
     except OSError as error:
-        _log.warning("Old checkpoints in %s stay: %s. That of step %d is saved.", folder, error, step)
+        _log.warning("Old checkpoints in %s could not be removed: %s. Step %d is saved.", folder, error, step)
     return path
 
 
 def note_saved(step: int) -> None:
-    """Tell the agent that the job has got further."""
+    """Reports a saved step to the agent, which counts it as progress."""
     if (page := _page()) is not None:
         page.saved(step)
 
 
 @contextmanager
 def writing(is_writing: bool = True) -> Iterator[None]:
-    """The time of this block counts for no hang, however slow the storage is. False suspends that in an inner block.
+    """Exempts the block from hang detection, however slow the storage is.
 
-    The block must not wait for other ranks, or nothing would notice that one of them hangs.
+    Pass False to suspend the exemption in a nested block. The block must not wait for other ranks, or their hangs would
+    go undetected.
     """
     page = _page()
     before = page is not None and page.set_writing(is_writing)
@@ -175,9 +181,9 @@ def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None, st
 
 
 def _page() -> ProgressPage | None:
-    """The page by which the agent learns of the checkpoint, which resets the job's count of restarts.
+    """Returns the progress page that reports checkpoints to the agent, which resets the job's restart count.
 
-    None without an agent, or if the page can't be made: a checkpoint is worth more than news of it.
+    Returns None without an agent, or if the page can't be created: a failure to report must not prevent the save.
     """
     incarnation = os.environ.get(INCARNATION)
     return _page_of(incarnation, os.getpid()) if incarnation else None
@@ -185,13 +191,13 @@ def _page() -> ProgressPage | None:
 
 @functools.cache
 def _page_of(incarnation: str, pid: int) -> ProgressPage | None:
-    """Tries it once in a process, because each failure may leave an open file."""
+    """Opens the progress page, trying only once per process because each failure may leak a file descriptor."""
     from seamark._worker.canaries import worker_page
 
     try:
         return worker_page(incarnation)
     except (OSError, RuntimeError) as error:  # no memory, or no thread
-        _log.warning("The agent does not learn of checkpoints: %s", error)
+        _log.warning("Checkpoints can't be reported to the agent: %s", error)
         return None
 
 
@@ -306,7 +312,7 @@ def _torch_save(payload: object, content: HashedFile) -> None:
 
 @functools.cache
 def _leave_out_gpu_numbers() -> None:
-    """Make a checkpoint say "cuda" where torch would write "cuda:1": ranks that save one state then write one file."""
+    """Tags saved tensors "cuda" instead of "cuda:1", so that ranks with equal states write identical files."""
     import torch
 
     def tag(storage: Any) -> str | None:
@@ -317,7 +323,7 @@ def _leave_out_gpu_numbers() -> None:
 
 
 def _publish(path: Path, content: HashedFile, marker: HashedFile) -> None:
-    """Give both files their names. The marker comes first, so that no ``.pt`` of Seamark's is ever without one."""
+    """Renames a checkpoint and its marker into place, marker first, so that the ``.pt`` never lacks a marker."""
     mark = marker_of(path)
     mtime_ns = content.sync()
     there = _make_way(path, content)
@@ -346,7 +352,7 @@ def _name(file: HashedFile, path: Path) -> None:
 
 
 def _make_way(path: Path, content: HashedFile) -> Occupant:
-    """Make the names of a new checkpoint free, while no other process cleans there."""
+    """Frees the file names for a new checkpoint, holding locks that exclude concurrent cleanup."""
     until = time.monotonic() + WRITER_PATIENCE
     while True:
         with claimed(path, shared=True) as file, claimed(marker_of(path), shared=True) as marker:
@@ -356,7 +362,7 @@ def _make_way(path: Path, content: HashedFile) -> Occupant:
 
 
 def _remove_spare_files(path: Path, content: HashedFile) -> Occupant:
-    """Remove Seamark's damaged checkpoint of this step or a lone marker; returns what has the ``.pt``'s name now.
+    """Removes a corrupt Seamark checkpoint or orphaned marker at ``path``, and returns what remains there.
 
     Raises:
         CheckpointError: another file has one of the names, or a valid checkpoint of this step has other content.
@@ -438,10 +444,10 @@ def _remove(folder: Path, doomed: list[Path]) -> None:
 
 
 def _state_of_own(path: Path) -> Literal["whole", "damaged"] | None:
-    """The state by its size; None if nothing proves that the file is Seamark's.
+    """Classifies a checkpoint file by its size, or returns None if nothing proves that Seamark wrote it.
 
-    The time of the last write is the proof, so that a save does not read gigabytes. Only a copied file, which has
-    another time, is read, and only once.
+    The mtime serves as proof, so that a save does not read gigabytes. Only a copied file, whose mtime differs, is
+    hashed, and only once.
     """
     try:
         found = find_marker(path)

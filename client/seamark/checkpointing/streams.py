@@ -1,4 +1,4 @@
-"""Writes the bytes of a saved state in one pass from front to back, for periodic saves and the last save alike."""
+"""Writes checkpoint data sequentially in a single pass, for both periodic and emergency checkpoints."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ PIECE_BYTES = 16 << 20
 
 
 class Streaming:
-    """Keeps only a file's last pieces in the page cache, because it is unlikely to be read soon.
+    """Writes a file while keeping only its last chunks in the page cache, as it is unlikely to be read soon.
 
     Attributes:
-        is_cancelled: another thread sets it to make the write fail after its present piece.
+        is_cancelled: set by another thread to make the write fail after the current chunk.
     """
 
     is_cancelled = False
 
     def write(self, file: BinaryIO, size: int, data: bytes | memoryview) -> None:
-        """Appends to a file that has so many bytes."""
+        """Appends ``data`` to ``file``, which is currently ``size`` bytes long."""
         rest = memoryview(data)
         while piece := rest[: PIECE_BYTES - size % PIECE_BYTES]:
             file.write(piece)

@@ -21,10 +21,11 @@ QUARANTINED_KEPT = 2
 
 
 def clean(directory: str | os.PathLike[str]) -> list[str]:
-    """Remove what killed saves have left. Files of others are never touched, and no running save is disturbed.
+    """Remove the files that interrupted saves have left in a checkpoint directory.
 
-    It removes unfinished files, and each ``.done`` without its ``.pt``. Of the damaged checkpoints that `prepare` has
-    set aside it keeps the two newest. Several processes may call it at once.
+    This removes partially written files and ``.done`` markers without a ``.pt``. Of the corrupt checkpoints that
+    `prepare` has quarantined, the two newest are kept. Other programs' files and saves in progress are not affected,
+    and several processes may call this function concurrently.
 
     Returns:
         A sentence for each removed file.
@@ -58,7 +59,7 @@ def clean(directory: str | os.PathLike[str]) -> list[str]:
 
 
 def prepare(directory: str | os.PathLike[str], *, seconds: float | None = None) -> list[str]:
-    """Prepare a directory before a job resumes from it: `clean`, and set damaged newest checkpoints aside.
+    """Prepare a checkpoint directory for resuming: run `clean`, and quarantine the newest checkpoints if corrupt.
 
     The newest checkpoint is read completely, unless a process of this host has read or written it already. If its
     content has changed, it is renamed to ``.pt.quarantined``, and the next older one is checked. A checkpoint that
@@ -66,8 +67,8 @@ def prepare(directory: str | os.PathLike[str], *, seconds: float | None = None) 
     worker. One process of a host reads, and the others wait for it.
 
     Args:
-        directory: the checkpoints of one writer; it may be missing.
-        seconds: the time limit, after which the rest stays unread; None for no limit.
+        directory: the checkpoint directory of one writer. It need not exist.
+        seconds: the time limit for verification, after which the remaining files are not checked; None for no limit.
 
     Returns:
         A sentence for each file that was removed or renamed or can't be checked. With an agent, each host reports only

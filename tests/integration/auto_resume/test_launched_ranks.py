@@ -117,7 +117,7 @@ def test_the_second_of_two_spawned_trainings_goes_on_from_its_own_state(tmp_path
 
 def test_trainings_side_by_side_are_named_and_run_as_without_the_flag(tmp_path: Path) -> None:
     terminal = in_shell(tmp_path, f"{ALONE} one meet & {ALONE} another meet; wait")
-    assert "because the command runs several trainings at the same time" in terminal
+    assert "because the command has several training runs at the same time" in terminal
     assert steps_of(tmp_path, "one") == steps_of(tmp_path, "another") == list(range(10))
 
 

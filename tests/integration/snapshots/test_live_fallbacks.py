@@ -131,7 +131,7 @@ def test_a_saved_step_has_the_parts_of_one_attempt(tmp_path: Path) -> None:
         ["parts of two attempts", 2, [202, 202]],
         ["a part was never saved", 0, [4000, 4000]],
     ], text + logs
-    assert "the saved step 4 is left out" in logs
+    assert "the saved step 4 is skipped" in logs
     assert code == 3
     assert "has parts of step 4, but no rank finds shard-1 in it" in text
 

@@ -144,7 +144,7 @@ def test_a_restarted_process_has_the_timeouts_of_its_checkpoint(client: RankMoni
     other.load_state_dict(client.state_dict())
     assert other.state_dict() == client.state_dict()
     assert other.state_dict()["current_timeouts"]["heartbeat"]["subsequent"] == 100.0
-    with pytest.raises(ValueError, match="heartbeat timeout subsequent='soon', which is no number of seconds"):
+    with pytest.raises(ValueError, match="heartbeat timeout subsequent='soon', which is not a number of seconds"):
         client.load_state_dict({"current_timeouts": {"heartbeat": {"subsequent": "soon"}}})
 
 

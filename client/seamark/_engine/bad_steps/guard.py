@@ -45,19 +45,19 @@ from seamark._worker.notices import blame_host, tell_user
 
 HISTORY = "bad steps "
 EXEMPT = "never finite "
-"""With the rank behind them, two headers in a training's memory."""
+"""`HISTORY` and `EXEMPT` are name prefixes of per-rank areas in a run's host memory."""
 MOST_GRADIENTS = 256
-"""The steps for which a rank remembers the sum of its own gradient."""
+"""The maximum number of steps for which a rank keeps the sum of its local gradient."""
 
 
 class StateCheck:
-    """A check of one state, which a GPU may not have finished yet.
+    """A check of one training state for NaN and inf, which may still be running on the GPU.
 
     Attributes:
         step: the steps that are done.
         kinds: the names of the weights, and those of the optimizers' tensors.
-        tensors: by name, until `release`.
-        checksums: by name; None if they are not computed.
+        tensors: the checked tensors by name, until `release`.
+        checksums: the tensors' checksums by name; None if not computed.
     """
 
     def __init__(
@@ -73,18 +73,18 @@ class StateCheck:
         self.tensors = {name: tensor for kind in kinds for name, tensor in kind.items()}
         self.checksums: dict[str, int] | None = None
         self.state = Scan(self.tensors, but=copied)
-        """A copy searches its own tensors, and adds what it finds."""
+        """The scan of weights and optimizer state. A snapshot scans the tensors it copies and adds its findings."""
         self.gradients = Scan(dict(enumerate(reversed(gradients))))
-        """By how many steps ago they were computed."""
+        """The scan of recent local gradient sums, keyed by their age in steps."""
         self.waiting = Scan(dict(enumerate(waiting)))
-        """The gradients that a later step will use."""
+        """The scan of accumulated gradients that a later optimizer step will apply."""
 
     def compute_checksums(self) -> None:
-        """For a state of which no snapshot is taken. This waits for the GPU."""
+        """Computes the tensors' checksums when no snapshot provides them. This synchronizes with the GPU."""
         self.checksums = {name: content_of(tensor).checksum for name, tensor in self.tensors.items()}
 
     def release(self) -> None:
-        """Lets go of the tensors, so that the script can free them."""
+        """Drops the references to the tensors, so that the script can free them."""
         self.tensors = {}
 
 
@@ -92,9 +92,9 @@ class StepGuard:
     """Checks a run's state for bad steps before it is kept. Each attempt has its own guard.
 
     Args:
-        state: is checked.
-        memory: that of the training on this host; None if there is none.
-        shards: by rank, its part of the model.
+        state: the training state to check.
+        memory: the run's host memory; None if unavailable.
+        shards: each rank's model shard.
         mode: the script's ``bad_steps``.
 
     Attributes:
@@ -116,14 +116,14 @@ class StepGuard:
         self._is_compared = False
         self._seen: set[str] = set()
         self._exempt: set[str] = set()
-        """The tensors that were not finite from their beginning, as a mask of -inf or an unused weight."""
+        """The tensors that were non-finite from the start, such as a -inf mask or an unused weight."""
         self._checksums: dict[str, int] = {}
         self._moving: set[str] = set()
         self._gradients: deque[torch.Tensor] = deque(maxlen=MOST_GRADIENTS)
         self._newest: list[torch.Tensor] = []
 
     def agree(self) -> None:
-        """Learns what earlier attempts have seen. All ranks call this together, before the first step."""
+        """Synchronizes the bad-step history of earlier attempts. Call it on all ranks before the first step."""
         memory = self._memory
         known = [History(), *map(pickle.loads, memory.headers(HISTORY) if memory else ())]
         told = gather((max(known, key=lambda history: history.revision), memory is not None))
@@ -134,7 +134,7 @@ class StepGuard:
     # --- in the loop ---------------------------------------------------------------------------------------
 
     def before_step(self, step: int) -> None:
-        """Call it when the objects have the state of this step."""
+        """Prepares to check or skip ``step``. Call it once the training objects hold the state of that step."""
         skipping.end()
         self.raise_if_refused()
         if self._mode == "off":
@@ -147,16 +147,16 @@ class StepGuard:
 
     @staticmethod
     def after_step() -> None:
-        """Call it when the step has made its updates."""
+        """Stops skipping optimizer updates. Call it after the step's updates."""
         skipping.end()
 
     def raise_if_refused(self) -> None:
-        """Restarts the training after a bad step, or ends the job."""
+        """Raises `BadStep` to restart, or `RestartAbort` to end the job, if a bad step was detected."""
         if self.refusal:
             raise RestartAbort(self.refusal) if self._history.end else BadStep(self.refusal)
 
     def needs(self, step: int) -> bool:
-        """Whether this state needs a snapshot, whatever it costs: to find the very step, and to get past it."""
+        """Returns whether ``step`` needs a snapshot regardless of cost, to locate a bad step or to get past one."""
         case = self._history.case
         return (case is not None and case.examines(step)) or step - 1 in self._history.skipped
 
@@ -183,9 +183,9 @@ class StepGuard:
 
         Args:
             step: the steps that are done.
-            accumulates: whether gradients wait for a later step.
+            accumulates: whether gradients are being accumulated for a later optimizer step.
             trained: the tensors, if a snapshot has collected them already.
-            copied: the names of those that its copy searches.
+            copied: the names of the tensors that the snapshot scans while copying them.
         """
         if self._good is None:
             return None
@@ -202,19 +202,22 @@ class StepGuard:
         )
 
     def scan_gradient(self) -> Scan[int]:
-        """Looks at this rank's newest gradient, so that a check comes while the ranks remember where NaN has begun."""
+        """Scans this rank's latest gradient, so that NaN triggers a check while its origin can still be traced."""
         return Scan({0: self._gradients[-1]} if self._gradients and not self._is_scaled() else {})
 
     def _is_scaled(self) -> bool:
-        """A GradScaler keeps bad gradients from the weights."""
+        """Returns whether the state has a GradScaler, which keeps non-finite gradients out of the weights."""
         return any(isinstance(thing, torch.amp.GradScaler) for thing in self._state.objects.values())
 
     def has_seen(self, trained: Trained) -> bool:
-        """Whether a check may be left out. The first one of a tensor decides whether it may have NaN or inf."""
+        """Returns whether all these tensors were checked before, so that a check may be skipped.
+
+        A tensor's first check decides whether it is allowed to contain NaN or inf.
+        """
         return all(kind.keys() <= self._seen for kind in trained)
 
     def knows_of_bad(self, check: StateCheck) -> bool:
-        """Whether the check has found something without waiting for a GPU."""
+        """Returns whether ``check`` has already found a new NaN or inf, without synchronizing with the GPU."""
         return bool((check.state.found & self._seen) - self._exempt)
 
     def _begin(self, step: int) -> None:
@@ -238,7 +241,10 @@ class StepGuard:
             self._watch_gradient()
 
     def _watch_gradient(self) -> None:
-        """A NaN in the loss reaches the first layers, and their hooks run before DDP adds up the ranks' gradients."""
+        """Registers a hook that records the local gradient sum of one of the first parameters.
+
+        A NaN in the loss reaches the first layers, and their hooks run before DDP all-reduces the gradients.
+        """
         trained = (
             parameter
             for parameter in self._state.all_parameters()
@@ -269,7 +275,10 @@ class StepGuard:
         return own._replace(not_finite=not_finite, differs=imbalance(self._rank, self._groups, digests))
 
     def may_keep(self, check: StateCheck) -> bool:
-        """Whether this rank may publish its snapshot. Bad gradients are no fault yet: the script may drop them."""
+        """Returns whether this rank may publish its snapshot.
+
+        Non-finite accumulated gradients prevent that, but are not yet a failure, since the script may discard them.
+        """
         return not self._not_finite(check) and not check.waiting.result()
 
     def judge(
@@ -278,9 +287,9 @@ class StepGuard:
         """Returns whether the state is good. All ranks call this together.
 
         Args:
-            check: this rank's.
+            check: this rank's check.
             vote: the sum of all ranks. ``missing`` says whether one of them has no checksums.
-            group: in which the ranks may talk.
+            group: the process group to communicate in.
             is_invalid: whether a fault may have left wrong values, which then say nothing about the step.
             drop: removes this rank's snapshot of the state.
         """
@@ -337,7 +346,10 @@ class StepGuard:
         return next((name for name in check.state.result() if name in self._seen and name not in self._exempt), "")
 
     def _digests(self, check: StateCheck) -> list[int]:
-        """A sum, because the ranks' optimizers may have got their entries in another order."""
+        """Returns one digest for the weights and one for the optimizer state.
+
+        Each is a sum, because optimizer entries may be ordered differently on each rank.
+        """
         checksums = check.checksums or {}
         digests = [
             sum(xxhash.xxh3_64_intdigest(name.encode(), checksums[name]) for name in kind if name in checksums)

@@ -1,4 +1,4 @@
-"""Skips the update of a step as a GradScaler does: the data, the schedules and the random numbers go on."""
+"""Skips an optimizer update as a GradScaler does: data loaders, LR schedulers and RNG state still advance."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from seamark._torch.hooks import before_each_update
 from seamark._torch.tensors import local
 
 _hooks: list[Any] = []
-"""They belong to the process, because an optimizer may outlive the attempt that a fault ends in such a step."""
+"""The active hooks. They are global, because an optimizer may outlive an attempt that fails in a skipped step."""
 
 
 def begin(state: TrainingState) -> None:
-    """Until `end`, optimizers find no gradients, and the buffers get their present values back at each update."""
+    """Skips optimizer updates until `end`: each update first drops the gradients and resets the model's buffers."""
     models = [model for _, model in state.models()]
     before = [{name: local(buffer).to("cpu", copy=True) for name, buffer in model.named_buffers()} for model in models]
 
@@ -31,6 +31,6 @@ def begin(state: TrainingState) -> None:
 
 
 def end() -> None:
-    """Optimizers work as usual again."""
+    """Removes the hooks installed by `begin`, so that optimizers update normally again."""
     while _hooks:
         _hooks.pop().remove()

@@ -1,4 +1,4 @@
-"""What follows from a bad step. All ranks compute the same from the same reports.
+"""Decides how to respond to a bad step. All ranks reach the same verdict from the same reports.
 
 ==================================  ==============  ============================================================
 the ranks see                       the first time  when the step is computed again
@@ -18,23 +18,26 @@ from typing import NamedTuple
 SETTING = "SEAMARK_BAD_STEPS"
 MODES = ("stop", "skip", "off")
 MOST_SKIPS = 10
-"""In a row. A model that has diverged would have all its further steps skipped."""
+"""The maximum number of consecutive skipped steps. Without it, a diverged model would skip all remaining steps."""
 LONG_SEARCH = 64
-"""More steps than these are searched in two passes, of which the first has few snapshots."""
+"""If more steps than this are suspect, the bad step is located in two passes, the first with sparse snapshots."""
 
 Groups = Sequence[Sequence[int]]
-"""For the weights and for the optimizers' states: by rank, the first rank that has always had equal ones."""
+"""The replica groups, for the weights and for the optimizer state.
+
+Each rank is mapped to the lowest rank whose values have always equalled its own.
+"""
 
 
 class BadStep(RuntimeError):
-    """Restarts the training, which then computes a step again from the last good state."""
+    """Triggers a restart, so that a bad step is recomputed from the last good state."""
 
     # The daemons of all releases know this exception by the name that a traceback gives it.
     __module__ = "seamark.snapshots.verdicts"
 
 
 class Outcome(Enum):
-    """See the table above."""
+    """The classification of a checked step. The module docstring shows when each value applies."""
 
     GOOD = "good"
     REPEAT = "repeat"
@@ -50,14 +53,14 @@ class Outcome(Enum):
 
 
 class Findings(NamedTuple):
-    """What a rank has seen in its state.
+    """The result of checking one rank's state.
 
     Attributes:
-        host: its name.
+        host: the name of the rank's host.
         not_finite: the first tensor that was finite and is not now; empty if there is none.
-        bad_gradients: for how many steps its own gradient has not been finite, before it was added to the others'.
-        digests: of the weights and of the optimizers' states; empty if it has no checksums.
-        moving: for the same two, the checksums of the tensors that earlier steps have changed.
+        bad_gradients: for how many steps the rank's local gradient, before the all-reduce, has been non-finite.
+        digests: one digest for the weights and one for the optimizer state; empty without checksums.
+        moving: for the weights and for the optimizer state, the checksums of the tensors that earlier steps changed.
     """
 
     host: str = ""
@@ -71,10 +74,10 @@ class Case(NamedTuple):
     """A bad step that is being computed again.
 
     Attributes:
-        step: the steps that were done when it was seen.
-        ranks: their number.
-        what: was seen, as a sentence without its full stop.
-        host: where it has begun; empty if nothing shows that.
+        step: the number of completed steps when the problem was detected.
+        ranks: the world size.
+        what: a description of the problem, as a sentence without its full stop.
+        host: the host on which the problem originated; empty if unknown.
         pair: for replicas that differed, the index into the digests and two of the ranks.
         stride: the steps between two checks of the search.
     """
@@ -87,16 +90,16 @@ class Case(NamedTuple):
     stride: int = 1
 
     def examines(self, step: int) -> bool:
-        """Whether the search needs a snapshot after so many steps."""
+        """Returns whether locating the bad step requires a snapshot at ``step``."""
         return step >= self.step or (self.step - step) % self.stride == 0
 
 
 class History(NamedTuple):
-    """What the ranks remember through restarts. Of two, that with the higher revision is the newer one.
+    """The record of bad steps, which is kept across restarts. A higher revision is newer.
 
     Attributes:
-        skipped: the steps that make no update.
-        end: why the job can't go on; empty if it can.
+        skipped: the steps whose optimizer update is skipped.
+        end: the reason why the job must abort; empty if it can continue.
     """
 
     revision: int = 0
@@ -115,7 +118,10 @@ class Verdict(NamedTuple):
 
 
 def mode_from(given: str | None, environ: Mapping[str, str]) -> str:
-    """One of `MODES`: the script's argument, or else the variable. Raises a ValueError for another word."""
+    """Returns the bad-step mode from the script's argument, or else from the environment.
+
+    Raises a ValueError if it is not one of `MODES`.
+    """
     mode = (environ.get(SETTING, "").strip().lower() or MODES[0]) if given is None else given
     if mode not in MODES:
         raise ValueError(f"{SETTING if given is None else 'bad_steps'} must be stop, skip or off, not {mode!r}")
@@ -132,14 +138,14 @@ def decide(
     skips: bool,
     can_repeat: bool,
 ) -> Verdict:
-    """The verdict on a state.
+    """Returns the verdict on the current state, given the findings of all ranks.
 
     Args:
-        history: so far.
+        history: the bad steps so far.
         good, step: the steps that were done at the last good state, and that are done now.
-        reports: by rank.
-        groups: as of the last good state; empty if the ranks were never compared.
-        skips: whether the user wants a step skipped that is bad again.
+        reports: each rank's findings.
+        groups: the replica groups at the last good state; empty if the ranks were never compared.
+        skips: whether to skip a step that is still bad when recomputed.
         can_repeat: whether the history outlives a restart.
     """
     # Other ranks get other batches, so their result says nothing about the first one.
@@ -169,7 +175,7 @@ def decide(
 
 
 def regrouped(groups: Groups, reports: Sequence[Findings]) -> list[list[int]]:
-    """The groups after a good step. Ranks that have differed once never count as replicas again."""
+    """Returns the replica groups after a good step. Ranks that have differed once never count as replicas again."""
     return [
         firsts_of([(first, report.digests[kind]) for first, report in zip(firsts, reports, strict=True)])
         for kind, firsts in enumerate(groups)
@@ -177,7 +183,7 @@ def regrouped(groups: Groups, reports: Sequence[Findings]) -> list[list[int]]:
 
 
 def firsts_of(values: Sequence[object]) -> list[int]:
-    """By rank, the first rank that has the same value."""
+    """Returns, for each rank, the lowest rank that has the same value."""
     firsts: dict[object, int] = {}
     return [firsts.setdefault(value, rank) for rank, value in enumerate(values)]
 
@@ -189,7 +195,10 @@ def imbalance(rank: int, groups: Groups, digests: Sequence[int]) -> int:
 
 
 def _origin(reports: Sequence[Findings], groups: Groups) -> int | None:
-    """The rank on which the values have begun. They spread with each collective, so only a replica can show that."""
+    """Returns the rank on which NaN or inf originated, or None if unknown.
+
+    Such values spread with each collective, so only a comparison with replicas can reveal the origin.
+    """
     if len(reports) == 1:
         return 0
     bad = [rank for rank, report in enumerate(reports) if report.not_finite]
@@ -227,7 +236,10 @@ def _after_repeat(history: History, case: Case, reports: Sequence[Findings]) -> 
     if case.pair:
         kind, one, other = case.pair
         if reports[one].digests[kind] != reports[other].digests[kind]:
-            text = f"{case.what}, also when it was computed again. So the script does that, and the training goes on"
+            text = (
+                f"{case.what}, also when it was computed again. So the script itself causes the difference, "
+                "and training continues"
+            )
             return Verdict(Outcome.GOOD, text, history)
     # The rank may have moved meanwhile.
     blamed = next((rank for rank, report in enumerate(reports) if case.host and report.host == case.host), None)
@@ -237,7 +249,7 @@ def _after_repeat(history: History, case: Case, reports: Sequence[Findings]) -> 
 
 
 def _odd_replica(steps: str, step: int, reports: Sequence[Findings], groups: Groups) -> Case | None:
-    """Finds a single rank that has left its replicas, in a tensor that the training had changed alike on all of them.
+    """Finds a single rank that diverged from its replicas, in a tensor that all had so far updated identically.
 
     A tensor that has never changed may be equal by chance, as zeros and seeded weights are.
     """

@@ -1,4 +1,4 @@
-"""The parts of saved states as files: checkpoints of `seamark.checkpoints`, in a directory for each part."""
+"""Stores checkpoint parts on a file system, in the format of `seamark.checkpoints`, with one directory per part."""
 
 from __future__ import annotations
 
@@ -27,18 +27,21 @@ from seamark.checkpointing.reading import examine, load
 from seamark.checkpointing.saving import SaveGuard, remove, remove_older, save_behind
 
 KEPT = 3
-"""The least saved steps of a part while it is not known which are complete. Faults may have interrupted two saves."""
+"""The minimum number of steps kept per part while it is unknown which are complete.
+
+Failures may have interrupted two saves.
+"""
 
 
 def steps_to_keep(wanted: int, earlier: Collection[int], complete: int | None, *, is_divided: bool) -> int:
-    """How many steps a part keeps, with the one that it writes now.
+    """Returns how many checkpoints of a part to keep, including the one being written.
 
     Args:
         wanted: the user's setting.
         earlier: the part's steps before the new one.
         complete: the newest step that is known to have all its parts. It stays, because the new one may never get
             them, or may be removed to be written again.
-        is_divided: whether there are other parts.
+        is_divided: whether the checkpoint has other parts.
     """
     if complete is not None and complete in earlier:
         return max(wanted, 1 + sum(step >= complete for step in earlier))
@@ -46,7 +49,7 @@ def steps_to_keep(wanted: int, earlier: Collection[int], complete: int | None, *
 
 
 class SavedSnapshot:
-    """A file of ``snapshot_files``."""
+    """One rank's emergency checkpoint file, in the format of ``snapshot_files``."""
 
     def __init__(self, path: Path) -> None:
         self._path, self.description = path, None
@@ -71,7 +74,7 @@ class SavedSnapshot:
 
 
 class Directory(StateDirectory):
-    """An ordinary directory."""
+    """A checkpoint directory on an ordinary file system."""
 
     path: Path
 
@@ -86,7 +89,7 @@ class Directory(StateDirectory):
         shutil.rmtree(self.path, ignore_errors=True)
 
     def of(self, part: Shard) -> Path:
-        """Where the checkpoints of a part are."""
+        """Returns the directory that holds the checkpoints of ``part``."""
         return self.path / name_of_part(part)
 
     def parts(self) -> list[Shard]:
@@ -113,7 +116,7 @@ class Directory(StateDirectory):
 
     @contextlib.contextmanager
     def probe(self) -> Iterator[Path]:
-        """A new, empty file within the block, as a path relative to this directory."""
+        """Creates an empty temporary file and yields its path relative to this directory."""
         path = place_for_saving(self.path) / f"probe-{secrets.token_hex(8)}"
         try:
             path.touch()
@@ -123,7 +126,7 @@ class Directory(StateDirectory):
                 path.unlink()
 
     def sees(self, probe: Path) -> bool:
-        """Whether another host's `probe` is here."""
+        """Returns whether a `probe` file created by another host is visible on this host."""
         with contextlib.suppress(OSError):
             make_directory(self.path)
             # An own change of a directory makes NFS forget what it has cached of it.
@@ -145,7 +148,7 @@ class Directory(StateDirectory):
         examine(path_of(self.of(part), step))
 
     def read(self, part: Shard, step: int) -> Any:
-        """A saved part; None if there is none. Raises a CheckpointError if it is damaged.
+        """Loads a checkpoint part, or returns None if it is missing. Raises a CheckpointError if it is corrupt.
 
         Its tensors are mapped from the file, so the ranks of a host share their memory. Copy what has to last: on a
         network file system they become invalid when a later save removes the file.

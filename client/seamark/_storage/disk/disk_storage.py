@@ -1,7 +1,7 @@
-"""The `Storage` on the disk. Ranks with equal states have the same *part*, and the first of them writes it.
+"""The `Storage` backend for checkpoints. Ranks with equal states share a *part*, which the lowest of them writes.
 
-After a return to an older step, the ranks compute the later steps again, perhaps with other results. So each part names
-the attempt that has computed its step. A new attempt replaces the parts that an earlier one has left.
+After a rollback, the ranks recompute later steps, possibly with different results. Each part therefore records the
+attempt that computed its step, and a new attempt replaces the parts left by an earlier one.
 """
 
 from __future__ import annotations
@@ -42,27 +42,27 @@ from seamark.checkpointing.saving import SaveGuard, writing
 PROBE_BYTES = 32 << 20
 
 _writers: dict[int, Background[None]] = {}
-"""By process, the thread that writes. It outlives a restart, so that one write follows the other."""
+"""The checkpoint writer thread, by process id. It outlives in-process restarts, so writes never overlap."""
 _postponed: dict[int, Callable[[], None]] = {}
-"""By process, the write that `DiskStorage.postpone` has prepared."""
+"""The write that `DiskStorage.postpone` has prepared, by process id."""
 
 
 class DiskStorage(Storage):
-    """The checkpoints of one training.
+    """Reads and writes the checkpoints of one run.
 
     Args:
-        directory: where they go.
-        call: can delay a restart.
-        shards: by rank, its place in the device mesh.
-        memory: the training's part of the host's memory, if there is one.
+        directory: the checkpoint directory.
+        call: used to defer a restart during critical sections.
+        shards: each rank's coordinates in the device mesh.
+        memory: the run's host memory, if available.
 
     Attributes:
-        began: when the last save began. Only rank 0 knows that after a restart.
+        began: when the most recent save started. After a restart, only rank 0 knows this.
         last_seconds: how long this rank's last write has taken.
         kept: the number of saves that are kept. The disk needs room for one more.
-        has_left_out: whether `read` has passed a step that is not complete.
-        wanted_step: set it to have `read` go back to that step.
-        has_gone_back: whether it has done so, and `confirm_rollback` is still due.
+        has_left_out: whether `read` skipped an incomplete checkpoint.
+        wanted_step: if set, `read` rolls back to this step.
+        has_gone_back: whether `read` has rolled back and `confirm_rollback` is still pending.
     """
 
     def __init__(
@@ -76,9 +76,9 @@ class DiskStorage(Storage):
         self._writer = _writers[os.getpid()]
         self._notes = SaveNotes(memory, self._rank)
         self._parts: Sequence[Shard] = ()
-        """By rank, those of the last save."""
+        """Each rank's part in the most recent checkpoint."""
         self._last = (-1, "")
-        """The step that this rank has last written, and why that has failed."""
+        """The step that this rank wrote last, and the error message if that write failed."""
         self._complete: int | None = None
         """The newest step that is known to have all its parts."""
         self._incomplete: tuple[Shard, int] | None = None
@@ -94,7 +94,10 @@ class DiskStorage(Storage):
         self._keep_time()
 
     def read(self, template: Template) -> Found | None:
-        """See `Storage`. Raises `MissingPart` if more is missing than an interrupted save can explain."""
+        """Loads this rank's state from the latest complete checkpoint, or from ``wanted_step``.
+
+        Raises `MissingPart` if more is missing than an interrupted save can explain.
+        """
         self._directory.look_again()
         if self._rank == 0:
             # The job may be stopped before it saves anything, and then says what an earlier run has saved.
@@ -116,13 +119,16 @@ class DiskStorage(Storage):
         return found
 
     def confirm_rollback(self, step: int) -> None:
-        """Deletes the steps after the one to which `read` has gone back."""
+        """Deletes the checkpoints later than the step that `read` rolled back to."""
         self.has_gone_back = False
         rollback.confirm(self._directory, step)
         report_found(self._directory.path, step)
 
     def write(self, step: int, state: PackedState) -> str:
-        """See `Storage`. Raises an InvalidStateError if NCCL has failed on a rank, which may have sent wrong values."""
+        """Writes a checkpoint synchronously. Returns an error message, or an empty string.
+
+        Raises an InvalidStateError if NCCL has failed on any rank, since that rank may have sent corrupt values.
+        """
         self._writer.result()
         # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
         fingerprints = Packed(state).fingerprints()
@@ -142,13 +148,16 @@ class DiskStorage(Storage):
         return error
 
     def let_last_save_pass(self) -> None:
-        """If all hosts save the newest snapshot, a later step only gets the time that is left. Waits for all ranks."""
+        """Waits for the emergency checkpoint writer if all ranks received SIGTERM.
+
+        A checkpoint of a later step then gets only the remaining time. This method is collective.
+        """
         if on_all_ranks(has_sigterm()):
             with self._call.saving():
                 self._notes.wait_for_writer()
 
     def leave_to_last_save(self, step: int) -> str | None:
-        """Lets the hosts upload the snapshot of this step, so that a bucket gets the state only once.
+        """Delegates the upload of ``step`` to the emergency checkpoint writers, so that it is uploaded only once.
 
         Returns:
             Why the step is not saved, or an empty text. None if the ranks have to write it themselves.
@@ -163,7 +172,10 @@ class DiskStorage(Storage):
             return next(filter(None, gather(error)), "")
 
     def measure_speed(self, share: int) -> None:
-        """Warns if the last save would take too long. All ranks write a probe at the same time, as they would then."""
+        """Warns if an emergency checkpoint would exceed the save timeout.
+
+        All ranks write a probe concurrently, to match the load of a real save.
+        """
 
         def measure() -> None:
             with contextlib.suppress(OSError), writing():
@@ -179,7 +191,7 @@ class DiskStorage(Storage):
             self._writer.start(measure)
 
     def postpone(self, step: int, snapshot: SnapshotView) -> None:
-        """Prepares the last write, which `write_postponed` can then make without the other ranks."""
+        """Prepares the final checkpoint, so that `write_postponed` can write it later without the other ranks."""
         if part := self._own_part(snapshot.fingerprints(), snapshot.select, None):
             # Until then the script may change its working directory, or remove its output.
             self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
@@ -191,13 +203,19 @@ class DiskStorage(Storage):
     # --- in the background ---------------------------------------------------------------------------------
 
     def begin_snapshot(self, step: int, snapshot: SnapshotView, group: Any) -> None:
-        """Begins to write a snapshot, while no other write runs. The ranks talk in this group."""
+        """Starts saving a snapshot as a checkpoint in the background.
+
+        No other write may be in progress. The ranks communicate in ``group``.
+        """
         if part := self._own_part(snapshot.fingerprints(), snapshot.select, group):
             self._unreported = step
             self._writer.start(lambda: self._write(step, part, snapshot))
 
     def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
-        """For a state whose parts are known: the ranks that write one copy it, when the copy before is written."""
+        """Starts a background checkpoint of a state whose parts are already known.
+
+        Each writing rank waits for its previous write and then copies the state.
+        """
         self._writer.result()
         if self._divide(parts, None):
             copy = copied(state())
@@ -205,17 +223,17 @@ class DiskStorage(Storage):
             self._writer.hold_exit()
 
     def cancel(self) -> None:
-        """Ends this rank's write after its present piece, which leaves no file."""
+        """Cancels this rank's write after the current chunk, leaving no file behind."""
         self._directory.streaming.is_cancelled = True
         self._writer.result()
         self._directory.streaming.is_cancelled = False
 
     def is_busy(self) -> bool:
-        """Whether this rank writes, perhaps a state from before a restart in process."""
+        """Returns whether this rank has a write in progress, possibly from before an in-process restart."""
         return self._writer.is_busy
 
     def report_if_slower(self, seconds: float) -> None:
-        """Makes a snapshot that this rank has been writing for so long a problem of the job, once."""
+        """Reports a problem, once, if this rank's background write has been running for more than ``seconds``."""
         if self.is_busy() and self._unreported is not None and time.monotonic() - self.began > seconds:
             problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s"
             self._unreported = None
@@ -223,7 +241,7 @@ class DiskStorage(Storage):
                 threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
 
     def why_missing(self, step: int, parts: Sequence[Shard], attempt: str | None) -> str:
-        """Waits for the last write. Returns why a part of this step is not on the disk; empty if all are."""
+        """Waits for the pending write. Returns why a part of ``step`` is not saved, or an empty string if all are."""
         self._writer.result()
         parts, why = self._parts or parts, ""
         if parts.index(part := parts[self._rank]) == self._rank:
@@ -231,7 +249,9 @@ class DiskStorage(Storage):
                 with writing():
                     self._directory.verify(part, step)
                     if part and (self._directory.read_metadata(part, step) or {}).get("attempt") != attempt:
-                        why = self._last[1] or f"step {step} in {self._directory.path} is of another attempt"
+                        why = (
+                            self._last[1] or f"step {step} in {self._directory.path} was written by a different attempt"
+                        )
             except (CheckpointError, OSError) as error:
                 why = self._last[1] or str(error)
         return self._agree_on_error(step, why)
@@ -241,7 +261,7 @@ class DiskStorage(Storage):
     def _own_part(
         self, fingerprints: dict[str, Fingerprint], select: Callable[[Collection[str]], PackedState], group: Any
     ) -> Callable[[], PackedState] | None:
-        """Compares the states of all ranks. Returns what this one has to write, if anything."""
+        """Compares the states of all ranks. Returns a function that builds the part this rank must write, or None."""
         objects, attempts = zip(*gather((fingerprints, secrets.token_hex(8)), group), strict=True)
         layout = layout_of(self._shards, objects)
         small = gather(copied(select(layout.by_rank & fingerprints.keys())), group)
@@ -251,7 +271,10 @@ class DiskStorage(Storage):
         return lambda: select(fingerprints) | entries(by_rank=by_rank, differing=layout.differing, attempt=attempts[0])
 
     def _divide(self, parts: Sequence[Shard], group: Any) -> bool:
-        """Sets the parts of the next save, and returns whether this rank writes one. Its last write has ended."""
+        """Sets the parts of the next checkpoint, and returns whether this rank writes one.
+
+        The previous write must have finished.
+        """
         results = gather(self._last, group) if len(set(self._parts)) > 1 else [self._last]
         if self._parts and self._is_writer():
             step = self._last[0]
@@ -299,7 +322,7 @@ class DiskStorage(Storage):
         )
 
     def _replace(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:
-        """Writes a part, unless its own attempt has done so already."""
+        """Writes a part, replacing one from another attempt. Does nothing if the same attempt already wrote it."""
         own, earlier = metadata(state), None
         if "attempt" in own:
             with contextlib.suppress(CheckpointError):
@@ -318,12 +341,12 @@ class DiskStorage(Storage):
 
 
 def wait_for_writes() -> None:
-    """Waits until this process writes no state any more."""
+    """Waits for this process's background checkpoint write to finish."""
     if writer := _writers.get(os.getpid()):
         writer.result()
 
 
 def write_postponed() -> None:
-    """Makes the write that this process has postponed, if there is one."""
+    """Writes the checkpoint that `DiskStorage.postpone` prepared in this process, if any."""
     if write := _postponed.pop(os.getpid(), None):
         write()

@@ -1,7 +1,7 @@
-"""The parts of saved states in a bucket or on a mount.
+"""Stores checkpoint parts in a bucket or a mounted bucket.
 
-The header of a part is the skeleton of its state (``_state/encoding.py``). Its data has the tensors in their order,
-each at a multiple of `ALIGNMENT`. So a part goes out straight from a snapshot, and single tensors can be read.
+A part's header is the skeleton of its state (``_state/encoding.py``). Its data holds the tensors in order, each aligned
+to `ALIGNMENT`. A part can therefore be uploaded directly from a snapshot, and tensors can be read individually.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LINE_EVERY = 10.0
 
 
 def open_directory(location: str, kept: int = KEPT) -> StateDirectory:
-    """The directory of a training, at a path or a URL."""
+    """Opens a run's checkpoint directory, given a path or a URL."""
     return ObjectDirectory(store, kept) if (store := store_at(location)) else Directory(location, kept)
 
 
@@ -57,13 +57,13 @@ class StoredSnapshotFile:
         return self.file.data
 
     def fetch(self, offset: int, size: int) -> None:
-        """Downloads some bytes. If they are damaged, the checksum of their tensor shows that."""
+        """Downloads a byte range of the file. Corruption is detected later, by the tensor's checksum."""
         with contextlib.suppress(DamagedObject), writing():
             self.file.fetch_ahead(offset, size)
 
 
 class ObjectDirectory(StateDirectory):
-    """A checkpoint is only seen here once all its parts have their manifests."""
+    """A checkpoint directory in object storage. A checkpoint becomes visible once all its parts have manifests."""
 
     has_manifests = True
 
@@ -82,7 +82,8 @@ class ObjectDirectory(StateDirectory):
                 found = self.store.listing()
                 if any(map(OF_FILES.fullmatch, (*found.objects, *found.folders))):
                     raise OSError(
-                        f"{self.path} has the files of a run in a directory: copy them to a disk to resume it"
+                        f"{self.path} has checkpoints in the format for file systems, not for buckets: "
+                        "copy them to a disk to resume from them"
                     )
                 check_access(self.store)
                 self._archive.take_over()
@@ -133,7 +134,7 @@ class ObjectDirectory(StateDirectory):
         return seconds
 
     def verify(self, part: Shard, step: int) -> None:
-        """Only looks for the manifest, because the chunks' checksums are compared when they are read."""
+        """Raises a CheckpointError if a part has no manifest. Chunk checksums are only verified on read."""
         self.look_again()
         if not any(each.kind == "step" and (_part_of(each), each.step) == (part, step) for each in self._published()):
             raise CheckpointError(f"{self.path} has no manifest of step {step}")

@@ -1,4 +1,4 @@
-"""Reads the newest saved step that is complete: all its parts are there, and one attempt has computed them."""
+"""Loads the latest complete checkpoint, meaning that all its parts exist and come from the same attempt."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ LIKELY_CAUSE = "Probably the hosts don't share the directory, and the other part
 
 
 class MissingPart(RestartAbort):
-    """Ends the job. It would otherwise go far back, and replace the parts that are left of the later steps."""
+    """Aborts the job because checkpoint parts are lost.
+
+    The run would otherwise resume from a much older step and overwrite the remaining parts of later checkpoints.
+    """
 
 
 class Origin(NamedTuple):
-    """What all saved parts of a step have in common."""
+    """The metadata that must be equal in all parts of one checkpoint."""
 
     attempt: str | None
     parts: list[Shard]
@@ -39,11 +42,11 @@ class Origin(NamedTuple):
 
 
 class StateReader:
-    """Reads saved states together with the other ranks.
+    """Loads checkpoints collectively on all ranks.
 
     Args:
-        directory: has the checkpoints.
-        parts: by rank, its place in the device mesh.
+        directory: the checkpoint directory.
+        parts: each rank's coordinates in the device mesh.
     """
 
     def __init__(self, directory: StateDirectory, parts: list[Shard]) -> None:
@@ -51,10 +54,13 @@ class StateReader:
         self._shards = self._parts = parts
         self._directory = directory
         self.left_out: dict[int, list[Shard]] = {}
-        """The saved steps that were not complete, newest first, and the parts that the model had then."""
+        """The incomplete steps that were skipped, newest first, each with the parts that it should have had."""
 
     def read_newest(self, template: Template, *, is_new_job: bool = False, only: int | None = None) -> Found | None:
-        """As ``DiskStorage.read``. With ``only``, no other step counts."""
+        """Returns this rank's state from the latest complete checkpoint, or None.
+
+        If ``only`` is given, no other step is considered.
+        """
         parts = {*self._parts, *self._directory.parts()}
         told = gather(({part: self._directory.steps(part) for part in parts}, self._directory.snapshot_steps()))
         seen: list[dict[Shard, set[int]]] = [checkpoints for checkpoints, _ in told]
@@ -73,14 +79,17 @@ class StateReader:
                 if not any(older < step for older in of_checkpoints):
                     raise
                 of_snapshots.remove(step)
-                tell_user(f"step {step} gives way to an older checkpoint: {abort.reason.partition(':')[0]}")
+                tell_user(
+                    f"step {step} can't be restored, so Seamark falls back to an older checkpoint: "
+                    f"{abort.reason.partition(':')[0]}"
+                )
         if only is None:
             self._check_losses(has_complete_step=newest is not None)
         latest = max([*of_snapshots, *(self.left_out if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
             cause = "That" if self._directory.has_manifests else f"{LIKELY_CAUSE}, or that"
             tell_user(
-                f"{self._directory.path} has only parts of step {latest}, so the training begins at step {first}. "
+                f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
                 f"{cause} save was cut off or damaged"
             )
         if (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
@@ -106,7 +115,9 @@ class StateReader:
         if any(saved_parts):
             self.left_out[step] = saved_parts
             if self._rank == 0:
-                log.warning("the saved step %d is left out: a part is missing, damaged, or of another attempt", step)
+                log.warning(
+                    "the saved step %d is skipped: a part is missing, damaged, or from a different attempt", step
+                )
         return None
 
     def _read_snapshot(self, step: int, template: Template) -> Found | None:
@@ -117,19 +128,19 @@ class StateReader:
         return found and found._replace(source="disk")
 
     def _with_own_objects(self, state: Any) -> Any:
-        """The part with this rank's small objects, in the place of those of the rank that has written it."""
+        """Returns ``state`` with the writing rank's small per-rank objects replaced by this rank's."""
         by_rank = state.pop(KEYS["by_rank"], None) if isinstance(state, dict) else None
         return state | by_rank[similar_rank(self._rank, sorted(by_rank))] if by_rank else state
 
     def _same_ranks(self, origin: Origin) -> list[Shard]:
-        """The saved parts, if each rank has the place in the device mesh that it had then."""
+        """Returns the saved parts, after checking that each rank's mesh coordinates are unchanged."""
         pairs = zip(origin.parts, self._shards, strict=False)
         if len(origin.parts) != len(self._shards) or any(shard not in (part, part[:-1]) for part, shard in pairs):
             check_divisible(origin.differing, len(origin.parts), len(self._shards))
         return origin.parts
 
     def _share(self, state: Any, step: int, origin: Origin | None) -> Any:
-        """The state, also for the ranks that have not read it yet. Those that can't see its file get it sent."""
+        """Returns this rank's state, reading it if needed. Ranks that can't see their file receive it from a peer."""
         state = state or self._read(self._parts[self._rank], step, origin)
         has_state = gather(state is not None)
         offered = [part if yes else None for part, yes in zip(self._parts, has_state, strict=True)]
@@ -137,7 +148,7 @@ class StateReader:
         return next(iter(exchange(routes, lambda _: state).values()), state)
 
     def _check_losses(self, *, has_complete_step: bool) -> None:
-        """Raises MissingPart if saved parts are lost. One that was never saved, because of a fault, is no loss."""
+        """Raises MissingPart if saved parts were lost. A part that a failure kept from being written does not count."""
         disk = self._directory
         if disk.has_manifests and not has_complete_step:
             if disk.complete_steps() and not disk.store.has_write_back_cache:
@@ -146,7 +157,7 @@ class StateReader:
                     "start again with --from-scratch or in another directory"
                 )
             if self._rank == 0 and (steps := [file.step for file in disk.files() if not file.is_snapshot]):
-                tell_user(f"{disk.path} has only parts of step {max(steps)}, so the training begins at step 0")
+                tell_user(f"{disk.path} has only parts of step {max(steps)}, so training starts at step 0")
         if not self.left_out or disk.has_manifests:
             return
         step, needed = next(iter(self.left_out.items()))
@@ -171,7 +182,10 @@ class StateReader:
     def _read_own(
         self, step: int, seen: list[set[Shard]], states: dict[Shard, Any], origin: Origin | None
     ) -> tuple[bool, Any]:
-        """Whether all parts are there, and this rank's; None if it has to get it from another rank."""
+        """Loads a checkpoint whose sharding is unchanged.
+
+        Returns whether it is complete, and this rank's part, or None if `_share` still has to provide that part.
+        """
         readers = {part: _reader(part, [part in rank for rank in seen], self._parts) for part in self._parts}
         own = {part for part, reader in readers.items() if reader == self._rank}
         states = {part: states.get(part) or self._read(part, step, origin) for part in own}
@@ -192,7 +206,7 @@ class StateReader:
     def _read_other_parts(
         self, step: int, seen: list[set[Shard]], parts: list[Shard], wanted: Mapping[str, Any], origin: Origin | None
     ) -> tuple[bool, Any]:
-        """Whether all parts of another division are there, and what this rank needs of them."""
+        """Loads and reshards a checkpoint. Returns whether it is complete, and this rank's new part."""
         if not all(any(part in rank for rank in seen) for part in parts):
             return False, None
         new, complete = NewPart(wanted), True
@@ -205,13 +219,13 @@ class StateReader:
         return (True, new.state()) if all(gather(complete)) else (False, None)
 
     def _read_for_all(self, part: Shard, step: int, origin: Origin | None, sees: list[bool]) -> Any:
-        """A saved part, also on the ranks that can't see its file."""
+        """Loads one part on all ranks, sending it to the ranks that can't see its file."""
         source, state = sees.index(True), self._read(part, step, origin) if sees[self._rank] else None
         routes = [(source, rank) for rank, yes in enumerate(sees) if not yes]
         return exchange(routes, lambda _: state).get(source, state)
 
     def _read(self, part: Shard, step: int, origin: Origin | None = None) -> Any:
-        """A saved part, of this origin if one is given; None if there is none."""
+        """Loads a part, or returns None if it is missing, is corrupt or does not match the given ``origin``."""
         try:
             state = self._directory.read(part, step)
         except CheckpointError as error:
@@ -221,7 +235,7 @@ class StateReader:
 
 
 def newest_step(directory: StateDirectory) -> int | None:
-    """The newest step of which one attempt has left all parts, as far as this rank sees without reading tensors."""
+    """Returns the latest step with a complete checkpoint, as far as this rank can tell without reading tensors."""
     steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
     proven = directory.complete_steps()
     return next(
@@ -230,7 +244,7 @@ def newest_step(directory: StateDirectory) -> int | None:
 
 
 def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
-    """The files of a complete last save; none if no attempt has left all."""
+    """Returns the files of a complete emergency checkpoint of ``step``, or an empty list if there is none."""
     files = [(file, file.description) for file in directory.snapshots(step) if file.description]
     for version in sorted({found.version for _, found in files}):
         if is_complete([found for _, found in files if found.version == version]):
@@ -239,7 +253,7 @@ def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
 
 
 def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
-    """The parts of a complete checkpoint; none if no attempt has left all."""
+    """Returns the parts of the checkpoint of ``step``, or an empty list if no single attempt wrote all of them."""
     parts = (part for part in directory.parts() if step in directory.steps(part))
     saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
     origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
@@ -248,7 +262,7 @@ def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
 
 
 def has_saved_state(directory: StateDirectory) -> bool:
-    """Whether the ranks see a part of a checkpoint, or a snapshot of all ranks. They call this together."""
+    """Returns whether the ranks see any checkpoint part, or an emergency checkpoint of all ranks. Collective."""
     if any(gather(any(map(directory.steps, directory.parts())))):
         return True
     files = [file for step in directory.snapshot_steps() for file in directory.snapshots(step)]
@@ -263,6 +277,6 @@ def _origin(state: Any) -> Origin | None:
 
 
 def _reader(part: Shard, sees: list[bool], parts: Sequence[Shard]) -> int | None:
-    """The rank that reads a part: one that needs it, if possible."""
+    """Chooses the rank that reads ``part``, preferring a rank that needs it. Returns None if no rank sees it."""
     ranks = [rank for rank, yes in enumerate(sees) if yes]
     return min(ranks, key=lambda rank: (parts[rank] != part, rank), default=None)

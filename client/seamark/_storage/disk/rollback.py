@@ -1,6 +1,6 @@
-"""``seamark run --resume-step``: goes back to an earlier checkpoint, once.
+"""Implements ``seamark run --resume-step``, a one-time rollback to an earlier checkpoint.
 
-A scheduler starts the same command again after each preemption. So a file notes that the run has gone back, and the
+A cluster scheduler reruns the same command after each preemption. A marker file therefore records the rollback, and the
 option is ignored from then on.
 """
 
@@ -16,7 +16,7 @@ from seamark._worker.notices import tell_user
 
 
 def roll_back(directory: StateDirectory, reader: StateReader, template: Template, step: int) -> Found | None:
-    """Reads a step, or returns None if the run has gone back to it before. All ranks call this together."""
+    """Loads the checkpoint of ``step``, or returns None if the run already rolled back to it. Collective."""
     if gather(own_rank() == 0 and _marker(step) in directory.store.listing().objects)[0]:
         tell_user(
             f"--resume-step is ignored, because the run has gone back to step {step} before. To go back once more, "
@@ -25,13 +25,20 @@ def roll_back(directory: StateDirectory, reader: StateReader, template: Template
         return None
     if (found := reader.read_newest(template, only=step)) is None:
         steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
-        others = f"It has files of the steps {listed(map(str, steps))}" if steps else "Is the command that of the run?"
+        others = (
+            f"It has files of the steps {listed(map(str, steps))}"
+            if steps
+            else "Is this the same command that started the run?"
+        )
         raise RestartAbort(f"--resume-step: {directory.path} has no usable checkpoint of step {step}. {others}")
     return found
 
 
 def confirm(directory: StateDirectory, step: int) -> None:
-    """Deletes the later steps. All ranks call this when the script has accepted the state."""
+    """Deletes the checkpoints after ``step`` and records the rollback.
+
+    Call it on all ranks once the script has accepted the state.
+    """
     # Hosts may have disks of their own.
     if own_rank() == 0 or not directory.has_manifests:
         directory.drop_after(step)

@@ -1,8 +1,8 @@
-"""Snapshots on the disk, as the last save of a job leaves them: ``snapshot_STEP_ATTEMPT/rank-N.KIND``.
+"""The file format of emergency checkpoints: ``snapshot_STEP_ATTEMPT/rank-N.KIND``.
 
-A file has the first bytes of a slot, their `Description`, and `_END`. So it is written as fast as the disk allows, and
-by each host alone: a checkpoint would need torch, and all ranks to compare their states. The tensors' checksums are
-verified when they are read. The next complete checkpoint replaces all saved snapshots.
+A file holds a prefix of a staging buffer, its `Description`, and the `_END` trailer. Each host can therefore write
+independently and at full disk speed, whereas a regular checkpoint needs torch and a comparison of all ranks' states.
+Tensor checksums are verified on read. The next complete checkpoint replaces all emergency checkpoints.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SIGNATURE = b"seamark snapshot 1"
 
 
 def folder_of(directory: Path, version: Version) -> Path:
-    """Where the files of a version belong."""
+    """Returns the folder for the files of a snapshot version."""
     return directory / f"snapshot_{version.step:08d}_{version.attempt}"
 
 
@@ -43,13 +43,13 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def name_of(description: Description) -> str:
-    """The name of its file."""
+    """Returns the file name for the described snapshot."""
     kind = "copy" if description.share is None else "share" if description.size == description.share else "whole"
     return f"rank-{description.rank}.{kind}"
 
 
 def write(directory: Path, description: Description, data: memoryview) -> None:
-    """Writes the first ``description.size`` bytes whole or not at all, unless they are there already."""
+    """Atomically writes the first ``description.size`` bytes of ``data`` as a snapshot file, unless it exists."""
     path = folder_of(directory, description.version) / name_of(description)
     if path.exists():
         return
@@ -68,7 +68,10 @@ def write(directory: Path, description: Description, data: memoryview) -> None:
 
 
 def description_in(path: Path) -> Description | None:
-    """None if the file is cut off or its end is damaged. Raises an OSError if it can't be read."""
+    """Reads a snapshot file's description.
+
+    Returns None if the file is truncated or its trailer is corrupt, and raises an OSError if it can't be read.
+    """
     with open(path, "rb") as file:
         if (end := file.seek(0, os.SEEK_END) - _END.size) < 0:
             return None
@@ -79,7 +82,7 @@ def description_in(path: Path) -> Description | None:
 
 
 def remove_until(directory: Path, step: float, *, after: int = -1) -> None:
-    """Removes the versions up to this step, as far as that is possible. Files with other names stay."""
+    """Removes emergency checkpoints later than ``after`` and up to ``step``, ignoring errors and unrelated files."""
     with contextlib.suppress(OSError):
         for folder, saved in folders_in(directory).items():
             if after < saved <= step and not folder.is_symlink():

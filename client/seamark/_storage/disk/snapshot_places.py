@@ -1,4 +1,4 @@
-"""Where the last save of a host writes its snapshots: into a folder, or into a store. Nothing here imports torch."""
+"""Destinations for emergency checkpoints: a directory or an object store. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from seamark.checkpointing.job_lock import last_job
 
 
 class InFolder:
-    """The files of ``snapshot_files``."""
+    """Writes emergency checkpoints to an ordinary directory, in the format of ``snapshot_files``."""
 
     look_every = 0.05
 
@@ -28,7 +28,10 @@ class InFolder:
         self._description_in = functools.cache(snapshot_files.description_in)
 
     def check_owner(self) -> None:
-        """Raises an OSError if a new run would find a state that the user, or another job, has done away with."""
+        """Raises an OSError if the directory was deleted, or has since been used by another job.
+
+        Writing to it would let a new run resume from a state that was deliberately discarded.
+        """
         if (owner := last_job(self._directory)) not in (None, self._job) or not self._directory.exists():
             raise OSError(f"the job {owner} has used it since" if owner else "it does not exist any more")
 
@@ -37,7 +40,7 @@ class InFolder:
         return snapshot_files.folder_of(self._directory, version).exists()
 
     def write(self, description: Description, data: memoryview) -> None:
-        """Writes a file, unless it is there."""
+        """Writes one rank's snapshot file, unless it already exists."""
         snapshot_files.write(self._directory, description, data)
 
     def descriptions(self, version: Version) -> list[Description]:
@@ -52,12 +55,12 @@ class InFolder:
         return -1
 
     def remove_until(self, step: int) -> None:
-        """Removes the versions up to a step."""
+        """Removes the emergency checkpoints up to and including ``step``."""
         snapshot_files.remove_until(self._directory, step)
 
 
 class InStore:
-    """Has the methods of `InFolder`, for a bucket or a mount."""
+    """Writes emergency checkpoints to a bucket or a mounted bucket, with the same interface as `InFolder`."""
 
     look_every = 0.5
 
@@ -92,7 +95,7 @@ class InStore:
         return sum(len(self._archive.store.listing(f"{CHUNKS}/{each}").objects) for each in begun)
 
     def remove_until(self, step: int) -> None:
-        """The upload that completes a save has done that."""
+        """Does nothing, because the upload that completes a checkpoint already deletes the superseded ones."""
 
     def _read_description(self, upload: Upload) -> Description | None:
         with contextlib.suppress(DamagedObject):
@@ -105,6 +108,6 @@ def _is_of(upload: Upload, version: Version) -> bool:
 
 
 def _size_of(path: Path) -> int:
-    """NFS caches a size for 3 s or more, unless the file is opened."""
+    """Returns a file's current size. The file is opened, because NFS otherwise caches sizes for 3 s or more."""
     with open(path, "rb", buffering=0) as file:
         return os.fstat(file.fileno()).st_size

@@ -1,4 +1,4 @@
-"""What the reader and the writer of checkpoints need of the place where these are."""
+"""The checkpoint directory interface that the checkpoint reader and writer use."""
 
 # ruff: noqa: B027 - these methods are optional
 from __future__ import annotations
@@ -20,7 +20,7 @@ from seamark.checkpointing.streams import Streaming
 
 
 class SavedFile(NamedTuple):
-    """A part of a checkpoint, or a file of a last save, with its bytes and its Unix time."""
+    """One file of a regular or emergency checkpoint, with its size in bytes and its Unix modification time."""
 
     step: int
     is_snapshot: bool
@@ -29,14 +29,14 @@ class SavedFile(NamedTuple):
 
 
 class StateDirectory(abc.ABC):
-    """The saves of one training, as this rank sees them. No method needs another rank, and any thread may call one.
+    """One run's checkpoint directory, as this rank sees it. No method is collective, and any thread may call them.
 
     Attributes:
-        store: reads and writes the small files beside them.
-        kept: the number of saves that the user wants to keep.
+        store: reads and writes small auxiliary files in the directory.
+        kept: the number of checkpoints to keep.
         streaming: can cancel a write.
-        has_manifests: whether it is object storage. There, the write that completes a save deletes what that
-            supersedes, so `drop`, `drop_snapshots` and `drop_other_parts` do nothing.
+        has_manifests: whether the directory is in object storage. There, the write that completes a checkpoint deletes
+            the superseded ones, so `drop`, `drop_snapshots` and `drop_other_parts` do nothing.
     """
 
     path: str | Path
@@ -47,39 +47,40 @@ class StateDirectory(abc.ABC):
 
     @abc.abstractmethod
     def lock(self, job: str, *, is_checked: bool, is_new: bool = False) -> None:
-        """Marks it as used by a job. One rank passes ``is_new``, once in a job.
+        """Marks the directory as in use by ``job``. One rank passes ``is_new``, once per job.
 
         Raises:
-            WrongDirectory: it is checked and another running job has it, or it is a store that can't be used.
+            WrongDirectory: ``is_checked`` is set and another running job holds the directory, or the object store can't
+                be used.
         """
 
     @abc.abstractmethod
     def remove(self) -> None:
-        """Removes it with all that is in it."""
+        """Deletes the directory and everything in it."""
 
     @abc.abstractmethod
     def parts(self) -> list[Shard]:
-        """The parts that have a place here, with or without steps."""
+        """Returns the checkpoint parts known in this directory, including parts without any saved step."""
 
     @abc.abstractmethod
     def steps(self, part: Shard) -> set[int]:
-        """The steps of a part that were written to their end."""
+        """Returns the steps for which ``part`` was written completely."""
 
     @abc.abstractmethod
     def snapshot_steps(self) -> set[int]:
-        """The steps of which the last save of a job has written anything."""
+        """Returns the steps that have an emergency checkpoint, complete or not."""
 
     @abc.abstractmethod
     def snapshots(self, step: int) -> Sequence[HasSnapshot]:
-        """The files of such a step."""
+        """Returns the emergency checkpoint files of ``step``."""
 
     @abc.abstractmethod
     def files(self) -> Iterator[SavedFile]:
-        """All finished files, also those of steps that are not complete."""
+        """Yields all fully written files, including files of incomplete checkpoints."""
 
     @abc.abstractmethod
     def seconds_for(self, size: int) -> float:
-        """Measures how long so many bytes take to be saved."""
+        """Measures how many seconds it takes to write ``size`` bytes to the directory."""
 
     @abc.abstractmethod
     def verify(self, part: Shard, step: int) -> None:
@@ -87,10 +88,10 @@ class StateDirectory(abc.ABC):
 
     @abc.abstractmethod
     def read(self, part: Shard, step: int) -> Any:
-        """A saved part; None if there is none. Raises a CheckpointError if it is damaged."""
+        """Loads a checkpoint part, or returns None if it is missing. Raises a CheckpointError if it is corrupt."""
 
     def map(self, part: Shard, step: int) -> tuple[Any, ChunkedFile | None]:
-        """Like `read`. If a file is returned too, the tensors are valid only where that has been fetched."""
+        """Loads a part like `read`, but lazily. If a file is also returned, only its fetched ranges hold valid data."""
         return self.read(part, step), None
 
     @abc.abstractmethod
@@ -101,42 +102,42 @@ class StateDirectory(abc.ABC):
     def write(
         self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None, complete: int | None = None
     ) -> None:
-        """Writes a part whole or not at all, and removes old ones. ``guard`` may refuse it."""
+        """Writes a checkpoint part atomically, unless ``guard`` rejects it, and removes old checkpoints."""
 
     @abc.abstractmethod
     def drop_after(self, step: int) -> None:
-        """Removes all later steps."""
+        """Removes all checkpoints later than ``step``."""
 
     def complete_steps(self) -> set[int]:
         """The steps that manifests prove to have been saved completely."""
         return set()
 
     def look_again(self) -> None:
-        """Forgets a listing that it has kept."""
+        """Invalidates the cached directory listing."""
 
     def add(self, part: Shard) -> None:
-        """Makes the place for a part. If that fails, the first write reports it."""
+        """Creates the subdirectory for ``part``. If that fails, the first write reports the error."""
 
     def drop(self, part: Shard, step: int) -> None:
-        """Removes a part."""
+        """Removes one part of the checkpoint of ``step``."""
 
     def drop_snapshots(self, step: int) -> None:
-        """Removes the last saves that a complete checkpoint of this step replaces."""
+        """Removes the emergency checkpoints that a complete checkpoint of ``step`` supersedes."""
 
     def drop_other_parts(self, parts: Sequence[Shard], complete: int) -> None:
-        """Removes what another number of ranks has saved, once enough steps of the present parts are there."""
+        """Removes parts saved with a different world size, once the current parts have enough checkpoints."""
 
     def pinned(self) -> Collection[int]:
-        """The steps that are never deleted for their age."""
+        """Returns the pinned steps, which are exempt from checkpoint rotation."""
         return saves.pinned_steps(self.store.listing().objects)
 
     def pin_if_due(self, step: int, hours: float) -> None:
-        """Pins a complete step, unless that was done within so many hours."""
+        """Pins the complete checkpoint of ``step``, unless a step was pinned within the last ``hours`` hours."""
         with contextlib.suppress(OSError):
             if saves.is_pin_due(self.store.listing().objects, hours, time.time()):
                 self.store.put(f"step_{step:08d}.keep")
 
 
 def name_of_part(part: Shard) -> str:
-    """The name of its directory; empty for a whole model."""
+    """Returns the name of a part's subdirectory, or an empty string for an unsharded state."""
     return "-".join(["shard", *map(str, part)]) if part else ""

@@ -1,8 +1,8 @@
-"""Copies the tensors of a state into a slot, computes their checksums, and searches them for NaN and inf.
+"""Copies a state's tensors into a staging buffer, computes their checksums, and scans them for NaN and inf.
 
-Tensors in the host's memory are copied while the step waits. So are those on a GPU that a forward or backward pass may
-change. A GPU's second stream copies its *stable* tensors during the step, and the optimizer waits for that. Checksums
-show whether they really were stable.
+CPU tensors are copied before the step, as are GPU tensors that a forward or backward pass may modify. The remaining
+*stable* GPU tensors are copied on a side stream, overlapped with the step, and the optimizer waits for that copy.
+Checksums verify that they did not change.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def gpu_piece_bytes(state_bytes: int) -> int:
 
 @dataclass
 class CopyResult:
-    """What a copy has found, by the numbers of the tensors.
+    """The checksums and findings of a snapshot copy, by tensor index.
 
     Attributes:
-        changed: those that were written to during the copy. If there are any, nothing else here counts.
+        changed: the tensors that were modified during the copy. If there are any, the other fields are invalid.
     """
 
     contents: list[Content]
@@ -51,15 +51,15 @@ class CopyResult:
 
 
 class Copy:
-    """A copy that has begun.
+    """A copy of tensors into a staging buffer, which starts on construction.
 
     Args:
         tensors: what to copy.
-        arrangement: their places.
-        slot: has room for them.
+        arrangement: the tensors' layout in the buffer.
+        slot: the destination buffer.
 
     Attributes:
-        is_overlapped: whether `finish` has to wait or to work.
+        is_overlapped: whether part of the copy runs asynchronously on a GPU, so that `finish` has work left.
     """
 
     def __init__(self, tensors: Sequence[torch.Tensor], arrangement: Arrangement, slot: SnapshotSlot) -> None:
@@ -76,19 +76,19 @@ class Copy:
         self.is_overlapped = bool(self._parts)
 
     def before_update(self) -> None:
-        """Waits until the stable tensors may change. The GPUs go on with the work that they have."""
+        """Blocks until the stable tensors are copied and may be modified. Already queued GPU work keeps running."""
         for part in self._parts:
             part.before_update()
 
     def finish(self) -> CopyResult:
-        """Does the rest of the work, in any thread."""
+        """Waits for the copy to complete and returns its result. Any thread may call it."""
         for part in reversed(self._parts):
             part.finish()
         return self._result
 
 
 class _FromHost:
-    """The part of a copy that the processor makes. It is complete when this object is made."""
+    """Copies the CPU tensors of a snapshot, synchronously in the constructor."""
 
     def __init__(
         self,
@@ -137,13 +137,13 @@ class _FromHost:
 
 
 class _FromGpu:
-    """The part of a copy that one GPU makes.
+    """Copies the tensors of a snapshot that are on one GPU.
 
-    The training's stream reads each tensor once, for its checksum. The second stream gathers the stable ones into
-    pieces, and copies these. The kernels between two copies let a ``.item()`` of the script get its turn.
+    The training stream reads each tensor once for its checksum. A side stream concatenates the stable tensors into
+    chunks and copies them. The kernels between two copies give the script's ``.item()`` calls a chance to run.
 
-    Each method makes this GPU the current one. In a new thread, and in a script that never calls ``set_device``, that
-    is GPU 0, where CUDA would make a context of several hundred MB for each rank.
+    Each method sets the current device. In a new thread, or in a script that never calls ``set_device``, it would be
+    GPU 0, where CUDA would create a context of several hundred MB per rank.
     """
 
     def __init__(
@@ -195,7 +195,10 @@ class _FromGpu:
         *,
         copies: bool,
     ) -> torch.Tensor:
-        """Returns the sums of the rows, which are on their way to the host."""
+        """Checksums the tensors of ``run`` chunk by chunk, and copies them to the buffer if ``copies`` is set.
+
+        Returns the row sums, whose transfer to the CPU may still be in flight.
+        """
         sums, offset = [], self._arrangement.offsets[run.numbers[0]]
         for count, parts in enumerate(pieces((tensors[number] for number in run.numbers), self._piece_bytes)):
             piece = join(parts)

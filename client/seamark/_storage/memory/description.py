@@ -1,6 +1,7 @@
-"""What a slot says about the snapshot in it. A saved snapshot has the same, so new fields come last, with a default.
+"""The metadata that describes the snapshot in a staging buffer.
 
-The writer of the last save reads it, so nothing here imports torch.
+Emergency checkpoints store the same structure, so new fields must come last and have a default. Their writer uses this
+module, so it must not import torch.
 """
 
 from __future__ import annotations
@@ -27,20 +28,20 @@ class Entry(msgspec.Struct, array_like=True):
     offsets: list[int]
 
     def fingerprint(self) -> Fingerprint:
-        """Equal for equal objects."""
+        """Returns the object's size and hash, which are equal for equal objects."""
         size = len(self.skeleton) + sum(content.size for content in self.contents)
         return Fingerprint(size, xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((self.skeleton, self.contents))))
 
 
 class Description(msgspec.Struct, array_like=True):
-    """The snapshot of one rank.
+    """The metadata of one rank's snapshot.
 
     Attributes:
         shard: the rank's part of the model.
-        entries: by the keys of the packed state.
-        size: the bytes of data in the slot.
-        mirrored: the first bytes of these, which a copy on another host has.
-        share: the first bytes that this rank has to save if all ranks save. None in a copy.
+        entries: the objects of the packed state, by key.
+        size: the bytes of data in the staging buffer.
+        mirrored: the length of the data prefix that is replicated to another host.
+        share: the length of the data prefix that this rank must save if all ranks save. None in a replicated copy.
     """
 
     version: Version
@@ -59,7 +60,7 @@ class Description(msgspec.Struct, array_like=True):
                     yield content, offset
 
     def encode(self) -> bytes:
-        """As the header of a slot."""
+        """Serializes the description for the header of a staging buffer."""
         return msgspec.msgpack.encode(self)
 
 
@@ -72,7 +73,7 @@ def decode(header: bytes) -> Description | None:
 
 
 def is_complete(descriptions: Collection[Description]) -> bool:
-    """Whether these are of one version, and have all its ranks and all their tensors."""
+    """Returns whether the descriptions belong to one snapshot version and cover all its ranks and tensors."""
     versions, ranks = {found.version for found in descriptions}, {found.rank for found in descriptions}
     if [version.ranks for version in versions] != [len(ranks)]:
         return False

@@ -1,7 +1,7 @@
-"""Gets a state back from snapshots: in the memory of the hosts, or saved from there.
+"""Restores a state from snapshots, either in host memory or in an emergency checkpoint.
 
-A tensor is looked for by its checksum, in all snapshots of the step: in the rank's own one, in that of a neighbour
-which has kept it for both, or on another host. One that does not match its checksum counts as missing.
+Each tensor is looked up by checksum in all snapshots of the step: the rank's own, that of a rank on the same host that
+stored it for both, or one on another host. A tensor that fails its checksum is treated as missing.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from seamark._worker.notices import tell_user
 log = logging.getLogger("seamark.snapshots")
 
 Wanted = Content | int
-"""A tensor, or the description of a rank's snapshot."""
+"""An item to look up: a tensor, given by its checksum, or a snapshot description, given by its rank."""
 
 
 class HasSnapshot(Protocol):
-    """A slot, or its file. One in a bucket also has ``fetch(offset, size)``, which must precede a read."""
+    """A staging buffer or a snapshot file. For a file in a bucket, call ``fetch(offset, size)`` before reading."""
 
     description: Description | None
 
     def for_reading(self) -> memoryview:
-        """The data."""
+        """Returns the snapshot's tensor data."""
 
 
 class OnHost:
-    """What this host has of one version."""
+    """An index of the tensors and descriptions of one snapshot version that are available on this host."""
 
     def __init__(self, slots: Iterable[HasSnapshot], version: Version) -> None:
         self._descriptions: dict[int, Description] = {}
@@ -63,7 +63,7 @@ class OnHost:
                     self._places.setdefault(content, []).append((data, offset, fetch))
 
     def unchecked(self, content: Content) -> torch.Tensor:
-        """The bytes of a tensor that the host is known to have."""
+        """Returns the bytes of a tensor that this host is known to have, without verifying its checksum."""
         return next(self._candidates(content))
 
     def _candidates(self, content: Content) -> Iterator[torch.Tensor]:
@@ -90,7 +90,7 @@ class OnHost:
 def state_of(
     entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch.Tensor], *, may_copy: bool = True
 ) -> dict[str, Any]:
-    """The packed state. Its tensors are views of these bytes, so equal ones share their memory."""
+    """Rebuilds a packed state. Its tensors are views of what ``bytes_with`` returns, so equal tensors share memory."""
     state: dict[str, Any] = {}
     dtypes: dict[Content, torch.dtype] = {}
     for entry in entries.values():
@@ -110,7 +110,7 @@ def state_of(
 
 
 class SnapshotView(NamedTuple):
-    """A complete snapshot of this rank, whose tensors stay in their slots."""
+    """A zero-copy view of this rank's complete snapshot in the staging buffers."""
 
     description: Description
     on_host: OnHost
@@ -124,7 +124,7 @@ class SnapshotView(NamedTuple):
         return state_of({name: self.description.entries[name] for name in names}, self.on_host.unchecked)
 
     def check(self, refusal: str) -> None:
-        """Refuses a file whose snapshot was damaged, or was overwritten after a restart while the file was written."""
+        """Raises an InvalidStateError if the snapshot was corrupted, or overwritten after a restart, during a save."""
         contents = {content for entry in self.description.entries.values() for content in entry.contents}
         if not all(matches(self.on_host.unchecked(content), content) for content in contents if content.size):
             raise InvalidStateError(
@@ -133,16 +133,16 @@ class SnapshotView(NamedTuple):
 
 
 class SnapshotFinder:
-    """The snapshots that all ranks see. All ranks make it, and call its methods, together.
+    """Finds and restores snapshots across all ranks. Construct it and call its methods on all ranks.
 
     Args:
-        slots: what this rank sees.
-        memory: is equal on the ranks that see the same.
-        when_damaged: for the user.
-        more: goes to all ranks, which saves a restart a collective.
+        slots: the staging buffers or files that this rank can read.
+        memory: an id that is equal on ranks that can read the same ``slots``.
+        when_damaged: the warning to show on a checksum mismatch.
+        more: extra data to all-gather, which saves one collective per restart.
 
     Attributes:
-        places: by rank.
+        places: each rank's host and memory id.
     """
 
     def __init__(self, slots: Sequence[HasSnapshot], memory: str, when_damaged: str, more: Any = None) -> None:
@@ -161,7 +161,7 @@ class SnapshotFinder:
         return next((version for version in restorable(self._stored) if version.step <= until), None)
 
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
-        """The newest version that all ranks can restore, and this rank's state. ``shards`` are the present ones."""
+        """Returns the latest version that all ranks can restore, and this rank's state for the current ``shards``."""
         for version in restorable(self._stored):
             on_host, self._has_received = OnHost(self._slots, version), False
             state = self._state(on_host, version, shards, template)
@@ -171,13 +171,13 @@ class SnapshotFinder:
                 return version, Found(
                     version.step, state, "other host" if self._has_received else "memory", version.ranks
                 )
-            log.warning("the snapshot of step %d is left out: a part of it is missing or damaged", version.step)
+            log.warning("the snapshot of step %d is skipped: a part of it is missing or damaged", version.step)
         return None, None
 
     def _state(
         self, on_host: OnHost, version: Version, shards: Sequence[Shard], template: Template
     ) -> dict[str, Any] | None:
-        """This rank's state; None on all ranks if one of them can't get its own."""
+        """Restores this rank's state, resharding it if needed. Returns None on all ranks if any rank fails to."""
         if version.ranks == len(shards):
             if not (own := self._descriptions(on_host, [self._rank])):
                 return None
@@ -214,7 +214,7 @@ class SnapshotFinder:
         return state_of(entries, found.__getitem__)
 
     def _obtain(self, on_host: OnHost, needed: Collection[Wanted]) -> dict[Wanted, torch.Tensor] | None:
-        """The bytes of all these; None on all ranks if no host has something that one of them needs."""
+        """Fetches the ``needed`` items locally or from other hosts. Returns None on all ranks if any is unavailable."""
         found = {wanted: data for wanted in needed if (data := on_host.read(wanted)) is not None}
         missing: list[list[Wanted]] = gather([wanted for wanted in needed if wanted not in found])
         if not any(missing):
@@ -243,7 +243,7 @@ class SnapshotIndex(SnapshotFinder):
 
     Attributes:
         outlives: whether the memory of all ranks outlives their processes.
-        has_large_slots: whether any host has some.
+        has_large_slots: whether the staging buffers on any host total at least `LARGE_STATE` bytes.
     """
 
     _slots: list[SnapshotSlot]
@@ -259,7 +259,10 @@ class SnapshotIndex(SnapshotFinder):
         self.outlives, self.has_large_slots = all(outliving), any(large)
 
     def go_on_from(self, version: Version | None) -> Kept:
-        """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""
+        """Drops the snapshots that are obsolete when resuming from ``version``, and returns the rest.
+
+        No rank may take a new snapshot before the next collective.
+        """
         kept = kept_after_fault(self._stored, version)
         if self._rank == self._neighbours[0]:
             for slot in self._slots:

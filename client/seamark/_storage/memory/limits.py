@@ -1,4 +1,4 @@
-"""How much memory snapshots may take."""
+"""Computes the host memory budget for snapshots."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ import psutil
 
 MEMORY_SETTING = "SEAMARK_SNAPSHOT_MEGABYTES"
 MOST_SLOTS = 5
-"""One for each kind of kept snapshot, and one to write the next."""
+"""The maximum number of staging buffers per rank: one for each kind of kept snapshot, plus one for the next."""
 
 
 class Need(NamedTuple):
-    """What a rank tells the others about memory.
+    """One rank's memory requirements for snapshots, which it shares with the other ranks.
 
     Attributes:
-        host: its name.
+        host: the name of the rank's host.
         allowed: the bytes that snapshots may take there.
         stored: the bytes of one snapshot of this rank.
-        mirrored: those of them that go to another host.
-        most_slots: less than `MOST_SLOTS` if it has failed to get more.
+        mirrored: the bytes of that snapshot that are replicated to another host.
+        most_slots: the maximum number of staging buffers; less than `MOST_SLOTS` if the rank could not get more.
         original: the bytes of its state that no lower rank has too.
     """
 
@@ -37,12 +37,12 @@ class Need(NamedTuple):
 
 
 class Room(NamedTuple):
-    """What all ranks have memory for.
+    """The snapshot configuration that fits in the memory of all hosts.
 
     Attributes:
-        slots: for each rank; 0 if snapshots do not fit.
+        slots: the number of staging buffers per rank; 0 if snapshots do not fit.
         mirrors: whether copies go to other hosts.
-        warning: what is lost, and why; empty if nothing is.
+        warning: which protection is lost for lack of memory; empty if none is.
     """
 
     slots: int
@@ -51,7 +51,10 @@ class Room(NamedTuple):
 
 
 def room_for(needs: Sequence[Need], receivers: Sequence[int]) -> Room:
-    """The best protection that fits on all hosts. Both lists are by rank; the second is empty without other hosts."""
+    """Returns the best snapshot configuration that fits on all hosts.
+
+    Both arguments are indexed by rank. ``receivers`` is empty if there are no other hosts.
+    """
     allowed = {need.host: need.allowed for need in needs}
     stored, received = Counter[str](), Counter[str]()
     for need in needs:
@@ -66,27 +69,37 @@ def room_for(needs: Sequence[Need], receivers: Sequence[int]) -> Room:
 
     def warning(host: str, needed: int, loss: str) -> str:
         return (
-            f"the host {host} has too little free memory for snapshots, which need {needed >> 20} MB: {loss}. They may "
-            f"take half of the free memory, or as much as {MEMORY_SETTING} says"
+            f"the host {host} has too little free memory for snapshots, which need {needed >> 20} MB: {loss}. "
+            f"Snapshots may take half of the free memory, or as much as {MEMORY_SETTING} says"
         )
 
     slots, host = fitting(2)
     if receivers and slots >= 3:
         return Room(slots, mirrors=True)
-    without_copies = warning(host, 3 * stored[host] + 2 * received[host], "a lost host goes back to the disk")
+    without_copies = warning(
+        host,
+        3 * stored[host] + 2 * received[host],
+        "after the loss of a host, the run resumes from its last checkpoint",
+    )
     slots, host = fitting(0)
     if slots >= 2:
         return Room(slots, False, without_copies if receivers else "")
-    return Room(0, False, warning(host, 2 * stored[host], "none are taken, and each fault goes back to the disk"))
+    return Room(
+        0,
+        False,
+        warning(
+            host, 2 * stored[host], "none are taken, so after any failure the run resumes from its last checkpoint"
+        ),
+    )
 
 
 def slots_wanted(room: Room, *, outlives: bool, has_disk: bool) -> int:
-    """How many each rank makes ahead: those for all that can be ``Kept`` at a time, and one for the next snapshot."""
+    """Returns how many buffers each rank preallocates: one per snapshot that can be ``Kept``, plus one for the next."""
     return min(room.slots, 2 + has_disk + 2 * room.mirrors if outlives else 1)
 
 
 def bytes_on_fullest_host(needs: Sequence[Need], receivers: Sequence[int], slots: int) -> int:
-    """The memory that snapshots will take. ``receivers`` is empty without mirrors."""
+    """Returns the largest snapshot memory use of any host. ``receivers`` is empty without replication."""
     taken = Counter[str]()
     for need in needs:
         taken[need.host] += slots * need.stored
@@ -96,7 +109,7 @@ def bytes_on_fullest_host(needs: Sequence[Need], receivers: Sequence[int], slots
 
 
 def allowed_bytes(used: int) -> int:
-    """The memory that snapshots may take on this host, where they have so much already."""
+    """Returns this host's memory budget for snapshots, given that they already occupy ``used`` bytes."""
     setting = os.environ.get(MEMORY_SETTING, "").strip()
     if setting and not setting.isdecimal():
         raise ValueError(f"{MEMORY_SETTING} must be a whole number of megabytes, not {setting!r}")
@@ -105,12 +118,15 @@ def allowed_bytes(used: int) -> int:
 
 
 def is_memory_short(used: int) -> bool:
-    """Whether the script has taken nearly all of its half by now. An amount that the user has set is left alone."""
+    """Returns whether the script has used nearly all of the half of the memory that snapshots leave to it.
+
+    A budget that the user has set is left alone.
+    """
     return used > 1.75 * allowed_bytes(used)
 
 
 def free_bytes(cgroups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> int:
-    """What this process can allocate before the host, or its container or Slurm job, is out of memory."""
+    """Returns how many bytes this process can allocate before its host, container or Slurm job runs out of memory."""
     free: int = psutil.virtual_memory().available
     for _, controllers, path in (line.split(":", 2) for line in (own.read_text() if own.exists() else "").splitlines()):
         if not controllers:

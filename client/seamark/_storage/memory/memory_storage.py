@@ -1,7 +1,7 @@
-"""The `Storage` in the memory of the hosts.
+"""The `Storage` backend for snapshots in host memory.
 
-A write has four parts, so that the engine can leave the last ones to a thread: `begin_copy`, `publish`, a `vote` of all
-ranks, and what has to `follow` from their sum.
+A write has four phases, so that the engine can run the later ones in a thread: `begin_copy`, `publish`, a `vote` of all
+ranks, and `follow`, which acts on the summed votes.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ from seamark._worker.progress import KeptSnapshots
 log = logging.getLogger("seamark.snapshots")
 
 CHANGING = "changing entries "
-"""With the rank behind it, a header in the training's memory."""
+"""Name prefix of the per-rank area in host memory that lists the entries modified during an overlapped copy."""
 LOOK_AT_MEMORY = 5.0
-"""Seconds between two looks at the host's free memory."""
+"""Seconds between checks of the host's free memory."""
 
 
 class _Unpublished(NamedTuple):
@@ -65,24 +65,24 @@ class _Unpublished(NamedTuple):
 
 
 class MemoryStorage(Storage):
-    """The snapshots of one training.
+    """Stores and restores the in-memory snapshots of one run.
 
     Args:
-        memory: that of the training on this host; None if there is none. Then snapshots only serve the disk.
-        call: learns of each step that is safe.
-        shards: by rank, its part of the model.
-        disk_is_busy: whether this rank still writes a snapshot to the disk, which must stay until then. None if
-            the training has no disk.
+        memory: the run's host memory. If None, snapshots are only used to stage checkpoints.
+        call: is notified of each step that all ranks have in a snapshot.
+        shards: each rank's model shard.
+        disk_is_busy: returns whether this rank is still saving a snapshot, which must be kept until then. None if the
+            run has no checkpoint directory.
 
     Attributes:
         outlives: whether the snapshots outlive the processes.
-        kept: those that no rank may overwrite.
+        kept: the snapshots that no rank may overwrite.
         group: after `open`, the process group for the votes.
         attempt: after `open`, a name that all ranks share, and that is new after each failure.
         needs_plan: whether the ranks have to compare their tensors before the next copy.
-        copy_interval: returns the interval of copies to other hosts that take so many seconds.
-        copy: the last one into a slot.
-        slots: after `open`, those of this rank.
+        copy_interval: maps the duration of a transfer to another host to the replication interval.
+        copy: the most recent copy into a staging buffer.
+        slots: this rank's staging buffers, available after `open`.
     """
 
     def __init__(
@@ -91,7 +91,10 @@ class MemoryStorage(Storage):
         self._memory, self.outlives = memory or HostMemory.private(), memory is not None
         self._call, iteration = call, call.iteration
         self._is_over: Callable[[], bool] = lambda: call.iteration != iteration or call.is_given_up
-        """Whether a fault has ended this attempt. Then NCCL may have left wrong values, and the slots are another's."""
+        """Returns whether a failure has ended this attempt.
+
+        If so, NCCL may have corrupted tensors, and the staging buffers belong to the next attempt.
+        """
         self._rank, self._shards = own_rank(), shards
         self._disk_is_busy = disk_is_busy
         self._notes = SaveNotes(memory, self._rank)
@@ -115,10 +118,10 @@ class MemoryStorage(Storage):
         self.copy: Copy | None = None
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
-        """What this rank has to say about its last copy."""
+        """This rank's vote on its most recent copy."""
 
     def read(self, template: Template) -> Found | None:
-        """See `Storage`. Later snapshots are dropped."""
+        """Returns this rank's state from the latest complete snapshot, or None. Later snapshots are dropped."""
         self._index = SnapshotIndex(self._memory, outlives=self.outlives)
         version, found = self._index.restore(self._shards, template)
         self.kept = self._index.go_on_from(version)
@@ -126,7 +129,7 @@ class MemoryStorage(Storage):
         return found
 
     def write(self, step: int, state: PackedState) -> str:
-        """See `Storage`. It also waits until the other hosts have their copies."""
+        """Takes a snapshot synchronously and waits for its replication. Returns an error message or an empty string."""
         self.open(step)
         version = self._version(step)
         self._mirror.is_urgent = True
@@ -143,10 +146,10 @@ class MemoryStorage(Storage):
         self._mirroring.result()
         self._mirror.is_urgent = False
         gather(None)
-        return "" if self.kept.confirmed == version else "a host has no room for it"
+        return "" if self.kept.confirmed == version else "a host has too little memory for the snapshot"
 
     def open(self, step: int) -> None:
-        """Prepares the first write, once. A restart need not wait for this."""
+        """Sets up the process groups, threads and buffer pool for writing, once. A restart need not wait for this."""
         if self.attempt:
             return
         index, self._index = self._index, None
@@ -168,7 +171,7 @@ class MemoryStorage(Storage):
         self.attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
-        """After a restore from large slots, which a new process has to map and pin again. This waits for all ranks."""
+        """Starts mapping and pinning large buffers after a restore, which a new process must redo. Collective."""
         if self._index and self._index.has_large_slots:
             self.open(step)
             self.slots.gpu = None if (own := gpu.own()) is None else torch.device("cuda", own)
@@ -178,7 +181,7 @@ class MemoryStorage(Storage):
 
     @property
     def is_large(self) -> bool:
-        """Whether the last state was so large that threads have work with it."""
+        """Whether the latest state is large enough for its buffers to be preallocated in the background."""
         return self._arrangement is not None and self._arrangement.is_large
 
     @property
@@ -188,11 +191,11 @@ class MemoryStorage(Storage):
 
     @property
     def share(self) -> int:
-        """The bytes of this rank in the last save of the job."""
+        """The number of bytes that this rank contributes to an emergency checkpoint."""
         return self._arrangement.share if self._arrangement else 0
 
     def footprint(self) -> tuple[int, int]:
-        """After a copy: the bytes of the whole state, and those that snapshots take on the fullest host."""
+        """Returns the size of the full state and the largest snapshot memory use of any host. Valid after a copy."""
         assert self._room is not None
         memory = bytes_on_fullest_host(self._needs, self._receivers if self._room.mirrors else (), self._slots_wanted())
         return sum(need.original for need in self._needs), memory
@@ -203,7 +206,7 @@ class MemoryStorage(Storage):
         return self._room is None or self._room.slots > 0
 
     def summary(self, seconds: float, share: float) -> KeptSnapshots:
-        """After `open`: what is kept, for snapshots that cost so much."""
+        """Returns the snapshot status to report, given a snapshot's cost and its time fraction. Valid after `open`."""
         kept = (self.kept.confirmed, self.kept.mirrored) if self.outlives else (None, None)
         in_memory, on_other_host = (version.step if version else -1 for version in kept)
         has_room, has_room_for_copies = self.has_room and self.outlives, self._room is None or self._room.mirrors
@@ -212,7 +215,10 @@ class MemoryStorage(Storage):
         )
 
     def is_invalid(self, groups: int = 0) -> bool:
-        """Whether NCCL may have left wrong values. If it has fewer groups than these, one may have been aborted."""
+        """Returns whether NCCL may have corrupted tensors.
+
+        If fewer than ``groups`` NCCL groups remain, one may have been aborted.
+        """
         return self._is_over() or nccl.has_failed() or len(nccl.groups()) < groups
 
     def _version(self, step: int) -> Version:
@@ -229,14 +235,14 @@ class MemoryStorage(Storage):
         *,
         waits: bool,
     ) -> None:
-        """Begins to copy a state into a free slot, if there is one.
+        """Starts copying a state into a free staging buffer, if there is one.
 
         Args:
             step: the next step.
-            packed: None if the training could not go on from this moment on this rank.
+            packed: the state, or None if this rank could not resume from this point.
             stable: the entries that don't change before ``copy.before_update()``.
-            searched: the numbers of the tensors that must have no NaN or inf.
-            waits: whether to wait for a large slot that is not made yet.
+            searched: the indices of the tensors to scan for NaN and inf.
+            waits: whether to wait for a large buffer that is not allocated yet.
         """
         self.copy = None
         if self._changing != self._known_changing and stable:
@@ -259,7 +265,10 @@ class MemoryStorage(Storage):
         packed.release()
 
     def _note_changing(self) -> None:
-        """Tells the user, and the processes after a fault, which would otherwise lose a snapshot to learn it."""
+        """Warns about entries that were modified during an overlapped copy, and records them in host memory.
+
+        Without the record, a restarted process would lose a snapshot to rediscover them.
+        """
         self._known_changing, names = self._changing, sorted(self._changing)
         with contextlib.suppress(OSError):
             self._memory.area(f"{CHANGING}{self._rank}").write_header(json.dumps(names).encode())
@@ -269,7 +278,7 @@ class MemoryStorage(Storage):
         )
 
     def finish_copy(self) -> CopyResult | None:
-        """What it has found; None if there is no copy, or it may have wrong values."""
+        """Waits for the pending copy and returns its result, or None if there is no copy or it may be corrupt."""
         if self.copy is None or self._unpublished is None:
             return None
         result, (*_, arrangement, groups) = self.copy.finish(), self._unpublished
@@ -295,7 +304,7 @@ class MemoryStorage(Storage):
         self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, checksums))
 
     def drop(self, step: int) -> None:
-        """Takes back this rank's snapshot of a step."""
+        """Discards this rank's snapshot of ``step``."""
         if not self._is_over():
             self.slots.drop(self._version(step))
 
@@ -319,13 +328,13 @@ class MemoryStorage(Storage):
                 self.slots.make_ahead(size, kept, self.slots.count(kept) + 1 if is_first else self._slots_wanted())
             slot = self.slots.take(size, kept, most, waits=waits)
         except OSError as error:
-            log.warning("the snapshot of step %d is left out: %s", step, error)
+            log.warning("the snapshot of step %d is skipped: %s", step, error)
             self._most_slots, self._is_short_of_memory = self.slots.count_ready(size, kept), True
             return None
         if self.slots.count(kept) >= most and self._rank == 0:
             tell_user(
                 f"the hosts have memory for only {most} snapshots of each rank, so some steps get none while one is "
-                "written to the disk or sent to another host. A fault then repeats several steps"
+                "being saved or sent to another host. A failure then repeats several steps"
             )
         return slot
 
@@ -378,7 +387,7 @@ class MemoryStorage(Storage):
     # --- the vote ------------------------------------------------------------------------------------------
 
     def vote(self, own: Vote) -> Vote:
-        """Adds to this rank's vote what has become of its copies since the last one."""
+        """Returns ``own`` with the status of this rank's snapshot, replication and checkpoint write filled in."""
         of_copy, self._own, self._unpublished = self._own, Vote(missing=True), None
         is_sending = self._mirroring.is_busy
         not_sent = not is_sending and self._mirroring.result() is False
@@ -395,7 +404,10 @@ class MemoryStorage(Storage):
         )
 
     def follow(self, step: int, vote: Vote) -> SnapshotView | None:
-        """Keeps and sends what the sum of the votes says. Returns the snapshot if it has to go to the disk now."""
+        """Updates the kept snapshots and starts replication, according to the summed votes.
+
+        Returns the snapshot if it should now be saved as a checkpoint.
+        """
         self.needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
         version = self._version(step)
         self.kept = kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
@@ -409,7 +421,7 @@ class MemoryStorage(Storage):
         return self.view(step) if kept.writing == version and not vote.writing else None
 
     def view(self, step: int) -> SnapshotView | None:
-        """This rank's snapshot of a step, if that is the newest one which all ranks have."""
+        """Returns this rank's snapshot of ``step``, or None unless it is the latest snapshot that all ranks have."""
         if (version := self._version(step)) != self.kept.confirmed:
             return None
         description = self.slots.having(version).description
@@ -422,7 +434,7 @@ class MemoryStorage(Storage):
         self._mirroring.start(lambda: self._mirror.exchange(slot, receiver, senders, kept, self._is_over))
 
     def free_unused(self) -> None:
-        """After `follow`, gives back the slots that the host needs for other things, or that no rank fills any more."""
+        """Frees staging buffers that exceed the memory budget or that no rank uses. Call it after `follow`."""
         if self._is_over():
             return
         if not self.outlives:

@@ -1,4 +1,4 @@
-"""Sends a snapshot to a rank on another host, and receives those for which this rank has room."""
+"""Replicates snapshots between hosts: each rank sends its own, and receives others' if it has the memory."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ SNAPSHOT, ANSWER = range(2)
 """The tags of the messages. Two ranks may send their snapshots to each other."""
 
 PIECE_BYTES = 2 << 20
-"""A rank has only so much under way, so that a heartbeat or a vote never queues behind more."""
+"""The maximum bytes in flight per rank, so that a heartbeat or a vote never queues behind more."""
 LONGEST_PAUSE = 0.02
-"""Seconds between two pieces."""
+"""The maximum pause between two chunks, in seconds."""
 BRIEF = 0.1
-"""A copy of so many seconds needs no rest, so a small state is copied after each snapshot."""
+"""A transfer of up to this many seconds needs no cooldown, so a small state is replicated after every snapshot."""
 
 
 def rest_after(seconds: float, every: float | None, interval: Callable[[float], float]) -> float:
-    """The seconds without a copy after one that has taken so long. ``every`` is the user's setting."""
+    """Returns the cooldown after a transfer that took ``seconds``. ``every`` is the user's interval, if set."""
     return max(0.0, interval(max(0.0, seconds - BRIEF)) if every is None else every - seconds)
 
 
 class Mirror:
-    """The copies to other hosts, at a pace that leaves room on the network. All ranks make it together.
+    """Replicates snapshots to other hosts, throttled to leave bandwidth for training. Construct it on all ranks.
 
     Attributes:
-        is_on: whether there are copies at all; the same on all ranks.
-        is_urgent: set it while the training waits for a copy. Then there are no pauses and no rest.
+        is_on: whether replication is enabled; the same on all ranks.
+        is_urgent: disables throttling. Set it while training waits for a transfer.
     """
 
     def __init__(self, interval: Callable[[float], float], *, has_other_hosts: bool) -> None:
@@ -61,7 +61,9 @@ class Mirror:
         kept: Collection[Version],
         is_over: Callable[[], bool],
     ) -> bool:
-        """All ranks call this together. Returns whether this rank had room for what it has to receive.
+        """Sends this rank's snapshot to ``receiver`` and receives the snapshots of ``senders``.
+
+        This method is collective. It returns whether this rank had memory for all incoming snapshots.
 
         Args:
             own: this rank's snapshot.
@@ -105,7 +107,10 @@ class Mirror:
         return len(arriving) == len(senders)
 
     def _paced(self, offsets: range) -> Iterator[int]:
-        """Only the pieces are timed, because the wait for a late rank or for a new slot does not load the network."""
+        """Yields chunk offsets with pauses in between, and then sets the cooldown.
+
+        Only the chunks are timed, because waiting for a late rank or a new buffer does not load the network.
+        """
         began = last = time.monotonic()
         for offset in offsets:
             if offset and not self.is_urgent:

@@ -1,4 +1,4 @@
-"""Divides a packed state into skeletons and tensors, and gives each tensor its place in a slot."""
+"""Splits a packed state into skeletons and tensors, and assigns each tensor an offset in a staging buffer."""
 
 from __future__ import annotations
 
@@ -18,24 +18,27 @@ from seamark._storage.memory.sharing import SMALLEST_SHARED, Role, TensorKey
 
 ALIGNMENT = 64
 LARGE_STATE = 16 << 20
-"""Bytes. For less, no thread makes the slots ahead: that takes a few milliseconds."""
+"""The state size in bytes from which a thread preallocates buffers. Smaller buffers take only milliseconds."""
 LARGE_TENSOR = 64 << 10
-"""Bytes. Smaller tensors in the host's memory are joined, and searched for NaN together."""
+"""CPU tensors below this size in bytes are concatenated and scanned for NaN together."""
 SCALAR = 16
-"""Bytes. Scripts set a learning rate or clamp a temperature at any time, so these never count as stable."""
+"""Tensors up to this size in bytes are never treated as stable.
+
+Scripts may set a learning rate or clamp a temperature at any time.
+"""
 HOST = -1
-"""In place of the number of a GPU."""
+"""The device index that stands for the CPU."""
 
 
 class Packed:
-    """A packed state. Its plain data is copied at once, and its tensors are numbered.
+    """A state split into plain data, which is copied immediately, and a flat list of tensors.
 
     Attributes:
-        tensors: until `release`.
-        spans: by entry, the numbers of its tensors.
+        tensors: the state's tensors, until `release`.
+        spans: each entry's slice of ``tensors``.
 
     Raises:
-        TypeError: it has other things than tensors and plain data; with their path.
+        TypeError: the state contains something other than tensors and plain data. The message gives its path.
     """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
@@ -49,7 +52,7 @@ class Packed:
         self.sizes: list[int] = [tensor.nbytes for tensor in self.tensors]
 
     def keys(self) -> dict[TensorKey, int]:
-        """The numbers of the tensors that ranks may share."""
+        """Returns the indices of the tensors that are large enough to be deduplicated across ranks."""
         return {
             TensorKey(name, count, self.sizes[number]): number
             for name, span in self.spans.items()
@@ -57,17 +60,17 @@ class Packed:
         }
 
     def numbers_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-        """By name, the numbers of those of these tensors that the state has."""
+        """Returns, by name, the index of each given tensor that is part of this state."""
         numbers = {(found.data_ptr(), found.nbytes, found.dtype): number for number, found in enumerate(self.tensors)}
         places = ((name, (tensor.data_ptr(), tensor.nbytes, tensor.dtype)) for name, tensor in tensors.items())
         return {name: numbers[place] for name, place in places if place in numbers}
 
     def release(self) -> None:
-        """Lets go of the tensors, so that the script can free them."""
+        """Drops the references to the tensors, so that the script can free them."""
         self.tensors = []
 
     def entries(self, contents: list[Content], offsets: list[int]) -> dict[str, Entry]:
-        """The description of the objects."""
+        """Returns an `Entry` for each object, given the checksums and offsets of all tensors."""
         return {name: Entry(self._skeletons[name], contents[span], offsets[span]) for name, span in self.spans.items()}
 
     def fingerprints(self) -> dict[str, Fingerprint]:
@@ -77,7 +80,7 @@ class Packed:
 
 
 class Keeping(IntEnum):
-    """What a rank does with a tensor, in the order of its slot."""
+    """How a rank stores a tensor. Tensors are laid out in the staging buffer in this order."""
 
     MIRRORED = 0
     SAVED = 1
@@ -86,20 +89,20 @@ class Keeping(IntEnum):
 
     @classmethod
     def of(cls, role: Role) -> Keeping:
-        """The first that holds. Each includes the later ones."""
+        """Returns the first level that applies to ``role``. Each level implies the later ones."""
         if not role.stores:
             return cls.COMPARED
         return cls.MIRRORED if role.mirrors else cls.SAVED if role.saves else cls.STORED
 
 
 class Treatment(NamedTuple):
-    """What the tensors of a `Run` have in common.
+    """The copy settings that all tensors of a `Run` share.
 
     Attributes:
-        device: the number of a GPU, or `HOST`.
-        is_bulk: whether they are read in pieces, and not joined on the host.
+        device: the GPU index, or `HOST`.
+        is_bulk: whether the tensors are read in chunks, rather than concatenated on the CPU.
         is_stable: whether they may be copied during the step.
-        floats: their type, if they are searched for NaN and inf.
+        floats: the tensors' dtype if they are scanned for NaN and inf, and None otherwise.
     """
 
     keeping: Keeping
@@ -110,25 +113,25 @@ class Treatment(NamedTuple):
 
 
 class Run(NamedTuple):
-    """Tensors that follow each other in a slot. Those from a GPU begin at whole rows of its checksums."""
+    """Tensors that are adjacent in a staging buffer. GPU tensors are aligned to checksum rows."""
 
     treatment: Treatment
     numbers: list[int]
 
 
 class Arrangement:
-    """The places of the tensors in a slot. It serves all snapshots that it `fits`.
+    """The layout of a state's tensors in a staging buffer. It is reused for every snapshot that it `fits`.
 
     Args:
-        packed: has the tensors.
-        roles: of those that ranks may share.
+        packed: the state to lay out.
+        roles: this rank's role for each tensor that may be deduplicated.
         stable: the entries that don't change before the next step of an optimizer.
-        searched: the numbers of the tensors that must have no NaN or inf.
+        searched: the indices of the tensors to scan for NaN and inf.
 
     Attributes:
-        offsets: by number.
-        size: the bytes in the slot.
-        mirrored: the first of these, which go to another host.
+        offsets: each tensor's offset in the buffer.
+        size: the total size in bytes.
+        mirrored: the length of the prefix that is replicated to another host.
         share: as in `Description`.
     """
 
@@ -142,7 +145,7 @@ class Arrangement:
         by_number = {number: roles[key] for key, number in self.keys.items() if key in roles}
         self.has_all_roles = len(by_number) == len(self.keys)
         self.entries = [name for name, span in packed.spans.items() for _ in range(span.start, span.stop)]
-        """By number, the entry that has the tensor."""
+        """The name of the entry that each tensor belongs to, by tensor index."""
         wanted, own = set(searched), Role()
         runs: dict[tuple[Treatment, int], list[int]] = {}
         for number, (tensor, size) in enumerate(zip(packed.tensors, self.sizes, strict=True)):
@@ -178,7 +181,7 @@ class Arrangement:
     def fits(
         self, packed: Packed, roles: Mapping[TensorKey, Role], stable: frozenset[str], searched: Sequence[int]
     ) -> bool:
-        """Whether these would give the same one."""
+        """Returns whether the arguments would produce this same layout."""
         return self._signature == _signature(packed, roles, stable, searched)
 
 

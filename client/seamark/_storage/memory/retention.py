@@ -1,7 +1,7 @@
-"""Which snapshots the ranks keep, and which one they restore. All ranks compute the same from the same votes.
+"""Decides which snapshots to keep and which to restore. All ranks reach the same result from the same votes.
 
-A rank overwrites no snapshot that is `Kept`, and a step is kept in place of an older one only after all ranks have said
-that they have it. So at any moment there is a step that all ranks have, also if they are not in step.
+A rank never overwrites a `Kept` snapshot, and a step replaces an older one only after all ranks have confirmed it.
+There is therefore always a step that all ranks have, even if some ranks run ahead.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 
 class Version(NamedTuple):
-    """What the snapshots of all ranks have in common.
+    """Identifies a snapshot across all ranks.
 
     Attributes:
         step: the next step to compute.
-        attempt: is new after each fault, because a step that is computed again may have another result.
-        ranks: their number.
+        attempt: an id that changes after each failure, because a recomputed step may have a different result.
+        ranks: the world size.
     """
 
     step: int
@@ -26,7 +26,7 @@ class Version(NamedTuple):
 
 
 class StoredSnapshot(NamedTuple):
-    """A snapshot that a host has: that of one of its own ranks, or a copy."""
+    """A rank's snapshot stored on a host, either as the original or as a replicated copy."""
 
     version: Version
     rank: int
@@ -34,27 +34,27 @@ class StoredSnapshot(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """What a rank says in a vote. The ranks add their votes, so a flag becomes a number of ranks.
+    """The status that one rank contributes to a vote. Votes are summed, so each flag becomes a count of ranks.
 
     Attributes:
-        missing: it has no snapshot of this step.
+        missing: the rank has no snapshot of this step.
         unequal: the sum is 0 if the tensors that only one rank has copied are still equal on the others.
-        sending: it still sends or receives a copy.
-        not_sent: its last copy has failed.
-        resting: it is too early for its next copy.
-        writing: it still writes to the disk.
-        disk_is_due: it is time to write to the disk.
-        accumulates: its gradients wait for an update, so the state could not be divided among other ranks.
-        hidden: its state can't be read in the middle of this step, so the next one should get the snapshot.
-        asks: it wants a snapshot soon, because the script has saved a checkpoint or has a gradient with NaN.
+        sending: the rank is still sending or receiving a replicated snapshot.
+        not_sent: the rank's last replication failed.
+        resting: the rank's next replication is not due yet.
+        writing: the rank is still writing a checkpoint.
+        disk_is_due: a checkpoint is due.
+        accumulates: the rank is accumulating gradients, so the state could not be resharded.
+        hidden: the rank's state can't be read in the middle of this step, so the next step should get the snapshot.
+        asks: the rank requests a snapshot soon, because the script saved a checkpoint or a gradient contains NaN.
         next_vote, next_snapshot: the steps that rank 0 has planned.
-        microseconds: that a snapshot costs it.
+        microseconds: the rank's cost per snapshot.
         other_step: the sum is 0 if all ranks are at the same step.
-        needs_plan: it has new tensors, or less memory than was planned.
-        leaves: it has got SIGTERM.
-        loop_ends: its loop has no further step.
-        unchecked: it has not searched its state for NaN and inf.
-        not_finite: a weight, or a tensor of an optimizer, has got NaN or inf.
+        needs_plan: the rank has new tensors, or less memory than planned.
+        leaves: the rank received SIGTERM.
+        loop_ends: the rank's loop has ended.
+        unchecked: the rank has not scanned its state for NaN and inf.
+        not_finite: a weight or an optimizer tensor has a new NaN or inf.
         differs: the sum is 0 if all replicas still have equal weights and optimizers.
     """
 
@@ -96,11 +96,14 @@ class Kept(NamedTuple):
     writing: Version | None = None
 
     def versions(self) -> set[Version]:
-        """All of them."""
+        """Returns the versions of all kept snapshots."""
         return {version for version in self if version is not None}
 
     def after(self, vote: Vote, version: Version, *, mirrors: bool) -> Kept:
-        """What is kept once the ranks have voted on a new snapshot. They begin to send or write it if this says so."""
+        """Returns the snapshots to keep after the vote on ``version``.
+
+        If it becomes ``sending`` or ``writing``, the ranks start to replicate or save it.
+        """
         confirmed, mirrored, sending, writing = self
         if sending and not vote.sending:
             mirrored, sending = mirrored if vote.not_sent else sending, None
@@ -116,7 +119,7 @@ class Kept(NamedTuple):
 
 
 def restorable(stored: Iterable[StoredSnapshot], copies: int = 1) -> list[Version]:
-    """The versions of which the snapshot of each rank is on so many hosts, newest first."""
+    """Returns the versions for which every rank's snapshot is on at least ``copies`` hosts, newest first."""
     hosts: dict[Version, dict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
     for version, rank, host in stored:
         hosts[version][rank].add(host)
@@ -125,7 +128,7 @@ def restorable(stored: Iterable[StoredSnapshot], copies: int = 1) -> list[Versio
 
 
 def kept_after_fault(stored: Iterable[StoredSnapshot], restored: Version | None) -> Kept:
-    """What the ranks keep when they go on from this snapshot. All later ones are dropped."""
+    """Returns the snapshots to keep when resuming from ``restored``. All later snapshots are dropped."""
     if restored is None:
         return Kept()
     mirrored = (version for version in restorable(stored, copies=2) if version <= restored)

@@ -1,4 +1,4 @@
-"""Which rank keeps a tensor that several ranks have, and where the copies for other hosts go.
+"""Decides which rank stores each replicated tensor, and which rank on another host receives each snapshot.
 
 The ranks compare checksums once. After that they only check, by one number in each step's vote, that the tensors are
 still equal. If they are not, that snapshot does not count, and the ranks compare again.
@@ -12,11 +12,11 @@ from typing import NamedTuple
 import xxhash
 
 SMALLEST_SHARED = 16 << 10
-"""Bytes. Each rank keeps a smaller tensor itself: those are often equal by chance, as the states of generators are."""
+"""The minimum size in bytes of a deduplicated tensor. Smaller ones, like RNG states, are often equal by chance."""
 
 
 class TensorKey(NamedTuple):
-    """Identifies a tensor on all ranks: its object, its number among the large ones of that object, and its bytes."""
+    """Identifies a tensor across ranks by its object, its index among that object's large tensors, and its size."""
 
     name: str
     number: int
@@ -31,14 +31,15 @@ class RankHost(NamedTuple):
 
 
 class Role(NamedTuple):
-    """What a rank does with a tensor.
+    """A rank's responsibilities for one tensor of a snapshot.
 
     Attributes:
-        stores: it copies the tensor into its slot. Otherwise another rank does, in the same memory.
+        stores: whether this rank copies the tensor into its staging buffer. Otherwise another rank that shares its host
+            memory does.
         mirrors: it also sends the tensor to another host, because no rank there has it.
         first: the first rank that has an equal tensor.
         equal: how many ranks have it.
-        saves: of the ranks that store it, this one writes it in the last save of a job.
+        saves: whether this rank's copy is the one written to an emergency checkpoint.
     """
 
     stores: bool = True
@@ -51,7 +52,7 @@ class Role(NamedTuple):
 def roles_of(
     rank: int, checksums: Sequence[Mapping[TensorKey, object]], places: Sequence[RankHost]
 ) -> dict[TensorKey, Role]:
-    """The roles of a rank. ``checksums`` and ``places`` are by rank."""
+    """Returns the `Role` of ``rank`` for each of its tensors. ``checksums`` and ``places`` are indexed by rank."""
     roles = {}
     for key, own in checksums[rank].items():
         equal = [other for other, theirs in enumerate(checksums) if theirs.get(key) == own]
@@ -66,7 +67,10 @@ def roles_of(
 
 
 def balance(rank: int, roles: Mapping[TensorKey, Role], checksums: Mapping[TensorKey, int]) -> int:
-    """A rank's part of `Vote.unequal`: each rank adds its checksum, and the first one subtracts its own for all."""
+    """Returns a rank's contribution to `Vote.unequal`, which sums to 0 if the replicated tensors are still equal.
+
+    Each rank adds its checksum, and the first replica subtracts its own once per replica.
+    """
     total = 0
     for key, role in roles.items():
         if role.equal > 1:
@@ -76,7 +80,7 @@ def balance(rank: int, roles: Mapping[TensorKey, Role], checksums: Mapping[Tenso
 
 
 def receivers(hosts: Sequence[str]) -> list[int]:
-    """By rank, the rank on the next host that keeps its copy; empty if there is only one host."""
+    """Returns, for each rank, the rank on the next host that stores its copy; empty if there is only one host."""
     names = list(dict.fromkeys(hosts))
     ranks = {name: [rank for rank, host in enumerate(hosts) if host == name] for name in names}
     following = {name: ranks[after] for name, after in zip(names, [*names[1:], names[0]], strict=True)}

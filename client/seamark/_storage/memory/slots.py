@@ -1,8 +1,9 @@
-"""A snapshot in the host's memory: its tensors are the data of an area, and its `Description` is the area's header.
+"""Staging buffers (*slots*) in host memory, each of which holds one snapshot.
 
-The header is emptied before the data is written, and is written last. So a slot has a whole snapshot or none.
+The tensors are stored as the data of an area, and the `Description` as its header. The header is cleared before the
+data is written and is written last, so a buffer holds either a complete snapshot or none.
 
-New pages take about a second for each GB. So a thread makes large slots ahead, and they are kept.
+Allocating new pages takes about one second per GB, so a thread preallocates large buffers, and they are reused.
 """
 
 from __future__ import annotations
@@ -27,21 +28,24 @@ from seamark._worker.host_memory import Area, HostMemory
 from seamark._worker.notices import tell_user
 
 SPARE = 1 / 64
-"""A slot has so much more room than it needs, because a history grows in each step."""
+"""The fraction of extra capacity in a staging buffer, for state such as a history that grows at every step."""
 ALLOCATED_AT_ONCE = 2 << 20
-"""Bytes. Meanwhile the training can't get new memory from the kernel."""
+"""Bytes allocated per call. During the call, training can't get new memory from the kernel."""
 PINNED_AT_ONCE = 256 << 20
-"""Bytes. Meanwhile the training can't launch kernels."""
+"""Bytes pinned per call. During the call, training can't launch kernels."""
 REST_FACTOR = 3
-"""The driver pins under a lock of the whole host. So only the slot for the next snapshot is pinned without rests."""
+"""The pause after pinning a chunk, as a multiple of the time it took.
+
+The driver holds a host-wide lock while pinning, so only the buffer for the next snapshot is pinned without pauses.
+"""
 _FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
 
 
 class SnapshotSlot:
-    """Room for one snapshot.
+    """A staging buffer that holds one snapshot.
 
     Attributes:
-        description: of the snapshot in it, as this process has read or written it.
+        description: the description of the buffer's snapshot, as this process last read or wrote it.
         ready: the bytes that this process can write without waiting for pages.
     """
 
@@ -59,12 +63,12 @@ class SnapshotSlot:
 
     @property
     def capacity(self) -> int:
-        """The bytes that it has for data."""
+        """The allocated size of the staging buffer in bytes."""
         return self._area.allocated()
 
     @property
     def is_being_saved(self) -> bool:
-        """Whether the writer of the last save reads it."""
+        """Whether the emergency checkpoint writer is reading this buffer."""
         return self._area.is_held()
 
     def clear(self) -> None:
@@ -73,7 +77,7 @@ class SnapshotSlot:
         self._area.write_header(b"")
 
     def is_ready(self, size: int, gpu: torch.device | None) -> bool:
-        """Whether `grow` has nothing to do."""
+        """Returns whether the buffer has room for ``size`` bytes and, if ``gpu`` is given, needs no pinning."""
         return self.ready > size and (gpu is None or self._unpin is not None)
 
     def grow(
@@ -83,9 +87,9 @@ class SnapshotSlot:
         is_over: Callable[[], bool] = bool,
         rest: Callable[[float], object] = bool,
     ) -> None:
-        """Gives the slot room for so many bytes, which are pinned if there is a GPU. Its snapshot stays.
+        """Enlarges the buffer to hold ``size`` bytes, and pins it if ``gpu`` is given. Its snapshot is preserved.
 
-        ``rest`` is called after each pinned piece, with the seconds for which others should have the driver.
+        ``rest`` is called after each pinned chunk, with the seconds for which the driver should be left to others.
 
         Raises:
             OSError: the host has too little memory.
@@ -109,7 +113,7 @@ class SnapshotSlot:
         self.ready = wanted
 
     def publish(self, description: Description) -> None:
-        """Makes the snapshot valid."""
+        """Writes the description to the buffer's header, which makes the snapshot valid."""
         self._area.write_header(description.encode())
         self.description = description
 
@@ -129,12 +133,12 @@ class SnapshotSlot:
         return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=offset)
 
     def for_reading(self) -> memoryview:
-        """The data of its snapshot. It is not copied, and yet a write to it can't damage the slot."""
+        """Returns a copy-on-write view of the snapshot's data, so writes to it can't corrupt the buffer."""
         assert self.description is not None
         return memoryview(self._area.map(self.description.size, is_private=True))
 
     def copy_from_gpu(self, offset: int, data: torch.Tensor) -> None:
-        """Puts the copy of these bytes into the current stream."""
+        """Enqueues a non-blocking copy of ``data`` into the buffer at ``offset``, on the current stream."""
         while len(data):
             # CUDA refuses a copy that reaches from one pinned piece into the next.
             size = min(len(data), PINNED_AT_ONCE - offset % PINNED_AT_ONCE)
@@ -142,14 +146,16 @@ class SnapshotSlot:
             offset, data = offset + size, data[size:]
 
     def _pin(self, gpu: torch.device, size: int, rest: Callable[[float], object]) -> None:
-        """Lets GPUs copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
+        """Pins the buffer, so that copies from the GPU are asynchronous. If pinning fails, copies block the CPU."""
         pinned: list[int] = []
         self._unpin = weakref.finalize(self, _unpin, gpu, pinned, os.getpid(), self._mapping)
         self._unpin.atexit = False
         for piece in self.data(0, size).split(PINNED_AT_ONCE):
             began = time.monotonic()
             if refusal := _call_cuda(gpu, "cudaHostRegister", piece.data_ptr(), len(piece), _FOR_ALL_GPUS):
-                tell_user(f"CUDA can't pin the memory of the snapshots ({refusal}), so the training waits for each one")
+                tell_user(
+                    f"CUDA can't pin the memory of the snapshots ({refusal}), so training waits for each copy to finish"
+                )
                 break
             pinned.append(piece.data_ptr())
             rest(REST_FACTOR * (time.monotonic() - began))
@@ -161,14 +167,14 @@ class SnapshotSlot:
 
 
 def _unpin(gpu: torch.device, addresses: list[int], pid: int, _: mmap.mmap | None) -> None:
-    """The mapping is an argument so that it lives until CUDA has let go of it."""
+    """Unpins a buffer's chunks. The mapping is passed only to keep it alive until CUDA has released it."""
     # A forked process, such as a DataLoader's worker, may collect the slot as garbage, and can't use CUDA.
     for address in addresses if pid == os.getpid() else ():
         _call_cuda(gpu, "cudaHostUnregister", address)
 
 
 def _call_cuda(gpu: torch.device, function: str, *arguments: int) -> str:
-    """Returns the error of this function of CUDA's runtime; empty if there is none."""
+    """Calls a CUDA runtime function. Returns its error message, or an empty string on success."""
     runtime = torch.cuda.cudart()
     with torch.cuda.device(gpu):
         if not int(error := getattr(runtime, function)(*arguments)):
@@ -180,14 +186,16 @@ def _call_cuda(gpu: torch.device, function: str, *arguments: int) -> str:
 
 
 class Slots:
-    """The slots for one rank in a host's memory. The rank itself fills them, or on another host its receiver.
+    """The pool of staging buffers for one rank's snapshots on one host.
+
+    The rank fills them itself or, on another host, the rank that receives its copies does.
 
     Args:
-        thread: for `make_ahead`.
+        thread: the background thread that `make_ahead` uses.
         is_over: whether a fault has given the slots to a new attempt, which stops that thread.
 
     Attributes:
-        gpu: copies into them; None if none does.
+        gpu: the GPU that copies into the buffers, if any.
     """
 
     def __init__(
@@ -204,11 +212,14 @@ class Slots:
 
     @property
     def are_being_made(self) -> bool:
-        """Whether the thread is at work."""
+        """Whether the background thread is allocating or pinning buffers."""
         return self._thread is not None and self._thread.is_busy
 
     def make_ahead(self, size: int, kept: Collection[Version], count: int) -> None:
-        """Has the thread make so many slots ready, unless it is at work. Raises the OSError that has stopped it."""
+        """Starts preallocating ``count`` buffers in the background, unless that is already in progress.
+
+        Raises the OSError of the previous preallocation, if it failed.
+        """
         assert self._thread is not None
         if self.are_being_made:
             return
@@ -233,7 +244,7 @@ class Slots:
             self._error, self._growing = error, []
 
     def take(self, size: int, kept: Collection[Version], most: int, *, waits: bool = True) -> SnapshotSlot | None:
-        """A cleared slot of this size. Raises as `SnapshotSlot.grow`.
+        """Returns a cleared buffer with room for ``size`` bytes. Raises an OSError if the host has too little memory.
 
         Returns:
             None if ``most`` slots have kept snapshots, or if none is ready and the caller does not wait.
@@ -254,35 +265,35 @@ class Slots:
         return None if slot.is_being_saved else slot
 
     def largest(self) -> int:
-        """The bytes of the largest snapshot in them."""
+        """Returns the size in bytes of the largest snapshot in the pool."""
         return max((slot.description.size for slot in self._slots if slot.description), default=0)
 
     def having(self, version: Version) -> SnapshotSlot:
-        """The slot with this snapshot."""
+        """Returns the buffer that holds the snapshot ``version``."""
         return next(slot for slot in self._slots if slot.version == version)
 
     def drop(self, version: Version) -> None:
-        """Clears the slot with this snapshot, if there is one."""
+        """Clears the buffer that holds the snapshot ``version``, if any."""
         for slot in self._slots:
             if slot.version == version:
                 slot.clear()
 
     def count(self, kept: Collection[Version]) -> int:
-        """How many have a snapshot that is kept."""
+        """Returns how many buffers hold one of the ``kept`` snapshots."""
         return sum(slot.version in kept for slot in self._slots)
 
     def count_ready(self, size: int, kept: Collection[Version]) -> int:
-        """How many have a snapshot that is kept, or room for one."""
+        """Returns how many buffers hold one of the ``kept`` snapshots or have room for ``size`` bytes."""
         return sum(slot.version in kept or slot.capacity > size for slot in self._slots)
 
     def shrink(self, kept: Collection[Version], most: int) -> None:
-        """Frees slots without a kept snapshot, until so many are left."""
+        """Frees buffers that hold none of the ``kept`` snapshots, until ``most`` buffers remain."""
         for slot in self._free(kept)[max(most - self.count(kept), 0) :]:
             if slot.capacity and slot not in self._growing:
                 slot.free()
 
     def _free(self, kept: Collection[Version]) -> list[SnapshotSlot]:
-        """The largest first."""
+        """Returns the buffers that may be overwritten, largest first."""
         free = (slot for slot in self._slots if slot.version not in kept and not slot.is_being_saved)
         return sorted(free, key=lambda slot: -slot.capacity)
 
@@ -298,7 +309,7 @@ class Slots:
 
 
 def slots_in(memory: HostMemory) -> dict[int, list[SnapshotSlot]]:
-    """By rank, all slots of a training on this host."""
+    """Returns all of a run's staging buffers on this host, by rank."""
     found: dict[int, list[SnapshotSlot]] = {}
     for name, area in memory.areas(PREFIX).items():
         found.setdefault(int(name.split()[1]), []).append(SnapshotSlot(area))

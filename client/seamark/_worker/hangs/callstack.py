@@ -1,4 +1,4 @@
-"""Finds, in the calls of a thread, the user's own code and the collective of ``torch.distributed`` in which it waits.
+"""Finds the user's code, and any pending ``torch.distributed`` collective, in a thread's stack.
 
 It compares file paths only, because an agent reads the stack of a process that may run another interpreter.
 """
@@ -24,20 +24,20 @@ _DUMPED = re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<functio
 
 
 class StackFrame(NamedTuple):
-    """A function that was called and has not returned."""
+    """One frame of a thread's call stack."""
 
     file: str
     line: int
     function: str
 
     def told(self, directory: str) -> str:
-        """The call as text, with the file relative to this directory."""
+        """Formats the frame as text, with its file path relative to ``directory``."""
         inside = directory.rstrip("/") + "/"
         return f"{self.file.removeprefix(inside)}:{self.line} in {self.function}"
 
 
 def in_users_code(calls: Sequence[StackFrame]) -> list[StackFrame]:
-    """The calls in the user's own files, or else those in packages that the user has installed; innermost first.
+    """Returns the frames in the user's own files or, if there are none, in installed packages, innermost first.
 
     Calls in torch, the standard library and Seamark are left out.
     """
@@ -46,20 +46,20 @@ def in_users_code(calls: Sequence[StackFrame]) -> list[StackFrame]:
 
 
 def collective(calls: Iterable[StackFrame]) -> str:
-    """The outermost function of ``torch.distributed`` among calls, innermost first; empty if there is none."""
+    """Returns the outermost ``torch.distributed`` function in a stack (innermost first), or an empty string."""
     inside = [call.function for call in calls if call.file.endswith(_COLLECTIVES)]
     return inside[-1] if inside else ""
 
 
 def own_line(calls: Sequence[StackFrame]) -> StackFrame | None:
-    """The user's line among calls, innermost first; None if they show that the thread waits for other ranks."""
+    """Returns the innermost frame of user code in a stack, or None if the thread is waiting for other ranks."""
     if not calls or collective(calls) or _WAITS.search(calls[0].file) or calls[0].file.startswith(_SEAMARK):
         return None
     return next(iter(in_users_code(calls)), None)
 
 
 def dumped_threads(text: str) -> list[list[StackFrame]]:
-    """The calls of each thread, innermost first, from the output of ``faulthandler``; the main thread is the last."""
+    """Parses ``faulthandler`` output into one stack per thread, innermost frame first. The main thread is last."""
     threads: list[list[StackFrame]] = []
     for line in text.splitlines():
         if line.startswith(("Thread ", "Current thread ")):

@@ -1,7 +1,7 @@
-"""Whether a function is in a loop that makes no progress, as its bytecode shows.
+"""Analyzes bytecode to detect whether a function is in a loop that makes no progress.
 
-In general no program can tell an endless loop from a long computation. Two cases can be told: a loop without a way out,
-and a loop that only checks whether something has happened. Everything else counts as work.
+In general, an infinite loop can't be distinguished from a long computation. Two cases are detected: a loop without an
+exit, and a loop that only polls. Everything else counts as work.
 """
 
 from __future__ import annotations
@@ -40,14 +40,16 @@ class Function(NamedTuple):
     """The loops of a function."""
 
     offsets: list[int]
-    """The offsets of its instructions."""
+    """The offsets of the function's instructions."""
     ends: dict[int, int]
     """For each instruction, the one that unconditional jumps lead to."""
     loops: tuple[BytecodeLoop, ...]
 
 
 def gets_nowhere(calls: Iterable[tuple[CodeType, int]]) -> bool:
-    """Whether a thread is in such a loop. ``calls``: functions and offsets of their instructions, innermost first.
+    """Returns whether a thread is in an infinite loop or a polling loop.
+
+    ``calls`` is its stack, as pairs of code object and instruction offset, innermost first.
 
     The innermost function with a loop decides. A loop that calls other Python functions counts as work, because they
     may end it by an exception, unless they only check something.
@@ -138,7 +140,7 @@ def _reaching(sources: set[int], head: int, before: dict[int, set[int]]) -> set[
 
 
 def _leads_on(start: int, body: set[int], nexts: dict[int, set[int]], known: dict[int, dis.Instruction]) -> bool:
-    """Whether the function continues from there, and does not only raise the exception again."""
+    """Returns whether execution continues from offset ``start``, rather than only re-raising an exception."""
     seen, waiting = set(), [start]
     while waiting:
         reached = waiting.pop()

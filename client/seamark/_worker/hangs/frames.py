@@ -1,4 +1,4 @@
-"""Where the threads are that run the training's Python code."""
+"""Inspects the current Python frames of the main thread and the autograd threads."""
 
 from __future__ import annotations
 

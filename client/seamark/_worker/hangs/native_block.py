@@ -1,4 +1,4 @@
-"""Whether the main thread is blocked in native code, where no interrupt reaches it.
+"""Detects that the main thread is blocked in native code, where it can't be interrupted.
 
 Cutting a group's connections usually ends its collectives. But Gloo does not wake an operation whose message was half
 transferred when the peer died (``Pair::signalException`` in gloo/transport/tcp/pair.cc), and that one waits until the
@@ -7,7 +7,7 @@ nothing, because it may wait for another thread that works. So all threads must 
 for a disk is a sign of life.
 
 A GPU works while all threads sleep, so a process that uses one has more time. NCCL waits busily for the peers of a new
-communicator, which can't be aborted, and any native code may make one. So with NCCL, processor time is no sign of life:
+communicator, which can't be aborted, and any native code may make one. So with NCCL, CPU time is not a sign of life:
 the main thread has to run Python, take new memory or wait for a disk, or the backward pass has to run Python.
 """
 
@@ -29,13 +29,15 @@ A thread that works in short bursts uses more, and all waiting threads together 
 """
 STUCK_AFTER = 1.0
 GPU_STUCK_AFTER = 10.0
-"""Seconds."""
+"""Seconds without activity after which the main thread counts as blocked, in a process that uses a GPU."""
 LEAST_WORK = 0.002
-"""Seconds of processor time that always count as a sign of life."""
+"""The minimum CPU seconds that other threads must use to count as a sign of life."""
 
 
 class NativeBlock:
-    """How long the process has been asleep. Only the interrupting thread may ask, because it does not count itself.
+    """Measures how long the process has been asleep.
+
+    Use it only from the interrupting thread, because the calling thread's activity is excluded.
 
     ``thread_id`` is the native id of the thread that is interrupted.
     """
@@ -50,16 +52,16 @@ class NativeBlock:
         self._busy_since = 0.0
 
     def restart(self) -> None:
-        """Forget what was seen so far."""
+        """Discards the observations so far and starts a new measurement."""
         self._sign = self._busy_sign = None
 
     def is_blocked(self, handled: int, *, uses_gpu: bool, uses_nccl: bool) -> bool:
-        """Whether the thread will never be free. ``handled``: how many signals its handler has answered so far."""
+        """Returns whether the thread is considered stuck. ``handled`` is the number of signals it has handled."""
         still = max(self.lasted(handled), self._spun(handled) if uses_nccl else 0.0)
         return still >= (GPU_STUCK_AFTER if uses_gpu else STUCK_AFTER)
 
     def _spun(self, handled: int) -> float:
-        """Seconds in which the thread has done nothing but sleep or use the processor."""
+        """Returns for how many seconds the thread has only slept or spun on the CPU."""
         fields = self._fields()
         now, sign = time.monotonic(), (handled, int(fields[7]) + int(fields[9]), places_in_backward())
         if sign != self._busy_sign or fields[0] == "D":
@@ -67,7 +69,7 @@ class NativeBlock:
         return now - self._busy_since
 
     def _fields(self) -> list[str]:
-        """From proc_pid_stat(5): 0 is the state, 7 and 9 count page faults, 11 and 12 ticks of the processor."""
+        """Returns the thread's proc_pid_stat(5) fields: 0 is the state, 7 and 9 page faults, 11 and 12 CPU ticks."""
         return stat_fields(self._stat)
 
     def lasted(self, handled: int) -> float:

@@ -1,4 +1,4 @@
-"""Signs of life of the main thread: it counts one each time that it runs Python after a request.
+"""Liveness probes for the main thread, which increments a counter when it next runs Python after a request.
 
 The counting function is written in C (``sem_post(3)``, which adds one to a number). A restart's interrupt could hit a
 Python function in its place, and would be lost there. A thread gives no sign while it is blocked in native code,
@@ -29,11 +29,14 @@ _call_soon.restype = ctypes.c_int
 SIGNS_PER_TIMEOUT = 60
 SHORTEST, LONGEST = 0.25, 1.0
 LOOP_SHARE = 0.25
-"""Part of the idle timeout without a ``ping()`` after which endless loops and polling threads are looked for."""
+"""The fraction of the idle timeout without a ``ping()`` after which to look for infinite loops and polling threads."""
 
 
 def interval(soft: float) -> float:
-    """Seconds between two requests for a sign, for this timeout (0.0: none), which can be early by this much."""
+    """Returns the seconds between liveness probes for the timeout ``soft`` (0.0 for none).
+
+    The timeout can fire early by up to this interval.
+    """
     return min(LONGEST, max(SHORTEST, soft / SIGNS_PER_TIMEOUT)) if soft else LONGEST
 
 
@@ -54,7 +57,7 @@ class Signs:
         self._places: Places = frozenset()
 
     def ask(self) -> None:
-        """Request the next sign; from any thread."""
+        """Requests the next sign of life from the main thread. Any thread may call it."""
         uses_gpu = gpu.is_used()
         self._page.turn(threading.get_native_id(), uses_gpu=uses_gpu)
         signs = self._page.signs

@@ -1,7 +1,7 @@
-"""Gives a rank more time at a line of the script at which it hangs again and again, because that may be a slow upload.
+"""Extends the idle timeout at a line where a rank repeatedly hangs, since it may just be slow, such as an upload.
 
-Each rank counts its own hangs in the memory of its host. The others need not know them: a job hangs only when the time
-of all its ranks is up.
+Each rank counts its own hangs in host memory. Other ranks don't need the counts, because a job is considered hung only
+when all its ranks have timed out.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from seamark._worker.progress import Phase, ProgressPage
 from seamark._worker.timeouts import MORE_TIME
 
 HANGS = 2
-"""After so many hangs a line gets more time. If that does not help, its later hangs are found as fast as others."""
+"""The number of hangs after which a line's timeout is extended. If it hangs again, the normal timeout returns."""
 LATE = 0.25
-"""Part of the idle timeout without a ``ping()`` after which the line is looked at."""
+"""The fraction of the idle timeout without a ``ping()`` after which the current line is sampled."""
 
 
 class SlowLines:
@@ -38,7 +38,7 @@ class SlowLines:
         self._is_patient = self._has_hung = False
 
     def look(self, now: float) -> None:
-        """Gives the present step more time if it stands at such a line. Call it several times in an idle timeout."""
+        """Extends the step's timeout if the rank is at a line known to be slow. Call it several times per timeout."""
         page, limits = self._page, self._page.timeouts
         iteration, pings = page.iteration, page.pings
         if (iteration, pings) != (self._iteration, self._pings):
@@ -59,7 +59,7 @@ class SlowLines:
             )
 
     def hung(self) -> None:
-        """Counts a hang of the job against the line of this rank."""
+        """Attributes a hang of the job to the line at which this rank was last seen."""
         if self._line and (hangs := self._hangs.get(self._line, 0)) is not None:
             self._note(hangs + 1)
         self._line, self._is_patient, self._has_hung = "", False, True
@@ -72,7 +72,7 @@ class SlowLines:
 
     @functools.cached_property
     def _hangs(self) -> dict[str, int | None]:
-        """By line, the number of hangs; None if more time has helped there, so that the line keeps it."""
+        """The hang count of each line; None if the extended timeout helped there and is now permanent."""
         header = self._area.read_header() if self._area is not None else b""
         return dict(json.loads(header or b"{}"))
 

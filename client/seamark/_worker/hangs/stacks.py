@@ -1,4 +1,4 @@
-"""What a rank reports before a hang ends its iteration: the stacks of its threads, and where it stands.
+"""Reports a rank's thread stacks and current location before a hang ends its iteration.
 
 The monitor thread starts this, whatever the main thread does. Another thread writes the stacks, and the monitor thread
 waits for it only briefly, so that a blocked log or driver does not delay the restart.
@@ -53,16 +53,16 @@ class StacksOnSignal:
 
     @property
     def registered(self) -> bool:
-        """Whether the signal was free."""
+        """Whether the stack dump handler is installed, which requires that the signal was unused."""
         return self._file >= 0
 
     def check(self) -> None:
-        """Withdraw the offer if the script has set a handler of its own for the signal since."""
+        """Stops advertising the stack dump signal if the script has since installed its own handler for it."""
         if self._file >= 0 and signal.getsignal(STACKS_SIGNAL) is not signal.SIG_DFL:
             self._page.stacks = (0, 0)
 
     def close(self) -> None:
-        """Release the signal, if this object still has it."""
+        """Unregisters the stack dump handler, unless the script has replaced it, and closes the dump file."""
         self.check()
         if self._file < 0:
             return
@@ -74,13 +74,16 @@ class StacksOnSignal:
 
 
 def log_crashes() -> None:
-    """Let a crash in native code write its line to the log, unless the script handles such signals itself."""
+    """Enables ``faulthandler`` tracebacks for native crashes, unless the script handles SIGSEGV or SIGABRT itself."""
     if not (_is_handled(signal.SIGSEGV) or _is_handled(signal.SIGABRT)):
         faulthandler.enable(STDERR, all_threads=False)
 
 
 def offer_stacks(page: ProgressPage) -> None:
-    """Do the same without the wrapper. A thread takes the signal, so it interrupts no system call of the script."""
+    """Lets the agent request stack dumps from a script that does not use the wrapper.
+
+    A dedicated thread receives the signal, so that it does not interrupt the script's system calls.
+    """
     if StacksOnSignal(page).registered:
         threading.Thread(target=_take_signal, args=(page,), name="seamark-stacks-signal", daemon=True).start()
 
@@ -92,7 +95,7 @@ def _take_signal(page: ProgressPage) -> None:
 
 
 def explain(why: str, rank: int, tell: Callable[[Whereabouts], None]) -> None:
-    """Write the stacks of all threads to this rank's log, and report where it stands.
+    """Writes the stacks of all threads to this rank's log, and passes the rank's location to ``tell``.
 
     It takes ``PATIENCE`` at most, so ``tell`` may be called after it has returned.
     """
@@ -113,12 +116,12 @@ def in_collective() -> bool:
 
 
 def main_calls() -> list[StackFrame]:
-    """The calls of the main thread, innermost first."""
+    """Returns the main thread's stack frames, innermost first."""
     return _calls_of(main_frame())
 
 
 def _calls() -> list[tuple[threading.Thread | None, list[StackFrame]]]:
-    """The calls of each thread except Seamark's own, the main thread first."""
+    """Returns the stack of each thread except Seamark's own, main thread first."""
     threads = {thread.ident: thread for thread in threading.enumerate()}
     main = threading.main_thread()
     found = []

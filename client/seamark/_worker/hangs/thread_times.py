@@ -1,6 +1,6 @@
-"""How much the threads of a process work, and whether one waits for a disk, from /proc.
+"""Reads from /proc how much CPU time a process's threads use, and whether any is waiting for disk I/O.
 
-Time that a thread waits for a processor counts as work, because on a busy host a computing thread may get little.
+Time spent waiting for a CPU counts as work, because a computing thread may get little CPU time on a busy host.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from seamark._torch.torch_threads import unnamed_threads
 
 GLOO_THREAD = b"gloo_tcp_loop"
 GLOO_WAIT = [b"0x40", b"0xa"]
-"""The last arguments of ``epoll_wait`` in that thread: room for 64 events, and a timeout of 10 ms."""
+"""The last arguments of ``epoll_wait`` in Gloo's polling thread: at most 64 events, and a timeout of 10 ms."""
 POLLING = (GLOO_THREAD, b"pt_nccl", b"NCCL", b"cuda")
-"""Beginnings of the names of threads that poll all the time, even if there is no work."""
+"""Name prefixes of threads that poll continuously, even when idle."""
 TICK = 1.0 / os.sysconf("SC_CLK_TCK")
 
 

@@ -169,7 +169,7 @@ def test_a_save_succeeds_although_the_agent_cannot_be_notified(
         monkeypatch.setenv(progress.PROGRESS_FD, str(page.fileno()))
         saved(tmp_path, 3, 4)
     assert names(tmp_path) == files_of(3, 4)
-    assert caplog.text.count(f"does not learn of checkpoints: {error}") == 1
+    assert caplog.text.count(f"can't be reported to the agent: {error}") == 1
 
 
 @pytest.mark.parametrize(("step", "keep"), [(-1, 2), (1, 0), (1, -3)])
@@ -797,7 +797,7 @@ def test_an_old_checkpoint_that_cannot_be_removed_does_not_fail_the_save(
     monkeypatch.setattr(os, "unlink", refuse)
     saved(tmp_path, 2, keep=1)
     assert names(tmp_path) == files_of(1, 2)
-    assert "That of step 2 is saved." in caplog.text
+    assert "Step 2 is saved." in caplog.text
 
 
 class Interrupt(BaseException):

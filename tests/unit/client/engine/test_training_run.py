@@ -72,7 +72,7 @@ def test_when_a_save_becomes_due(schedule, not_yet, due):
     assert (schedule.is_due(SinceSave(*not_yet)), schedule.is_due(SinceSave(*due))) == (False, True)
 
 
-@pytest.mark.parametrize(("has_directory", "outcome"), [(True, "is saved"), (False, "is on no disk")])
+@pytest.mark.parametrize(("has_directory", "outcome"), [(True, "is saved"), (False, "is not saved, because")])
 def test_at_sigterm_a_state_is_called_saved_only_if_it_is_on_a_disk(has_directory, outcome, memory, tmp_path, caplog):
     run, state = attempt(tmp_path if has_directory else "")
     with pytest.raises(SystemExit, match="143"), run.running(state):

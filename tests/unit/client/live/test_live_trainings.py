@@ -122,7 +122,7 @@ def test_a_directory_is_refused_while_another_job_uses_it(call, tmp_path: Path, 
     loop(live, live.model)
     _, first_job = job_lock._locked.popitem()
     call.replace_process()
-    with pytest.raises(WrongDirectory, match=f"the running job monday .* saves its training in {tmp_path}: end that"):
+    with pytest.raises(WrongDirectory, match=f"the running job monday .* saves its checkpoints in {tmp_path}: end"):
         Live(call.restarted(), lambda: objects(0.01), str(tmp_path), every=2, seed=0)
     first_job.close()
     assert Live(call.restarted(), lambda: objects(0.01), str(tmp_path), every=2, seed=0).step == 5

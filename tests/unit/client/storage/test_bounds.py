@@ -53,7 +53,7 @@ def test_the_values_of_a_variable(name, good, bad):
     variable = f"SEAMARK_{name.upper()}"
     assert {text: getattr(StateSettings.read({variable: text}), name) for text in good} == good
     for text in bad:
-        with pytest.raises(ValueError, match=f"{variable}={text} is no .*: set it to"):
+        with pytest.raises(ValueError, match=f"{variable}={text} is not? .*: set it to"):
             StateSettings.read({variable: text})
 
 

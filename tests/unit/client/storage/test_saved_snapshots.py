@@ -82,7 +82,7 @@ def test_a_damaged_file_is_named_and_gives_way_to_the_one_before(damage, train, 
     file = max(tmp_path.glob("snapshot_*/*"))
     file.write_bytes(damage(file.read_bytes()))
     assert train() == (3, train(directory=None)[1])
-    assert "has only parts of step 5, so the training begins at step 3" in caplog.text
+    assert "has only parts of step 5, so training starts at step 3" in caplog.text
 
 
 def test_a_directory_that_another_job_has_taken_is_left_alone(train, tmp_path, caplog):

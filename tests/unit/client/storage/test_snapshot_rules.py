@@ -52,8 +52,8 @@ def test_copies_go_to_the_next_host() -> None:
     [
         (10_000, 5, True, ""),
         (500, 3, True, ""),
-        (499, 4, False, "which need 500 MB: a lost host goes back to the disk"),
-        (200, 2, False, "a lost host goes back to the disk"),
+        (499, 4, False, "which need 500 MB: after the loss of a host, the run resumes from its last checkpoint"),
+        (200, 2, False, "after the loss of a host, the run resumes from its last checkpoint"),
         (199, 0, False, "which need 200 MB: none are taken"),
     ],
 )

@@ -71,7 +71,7 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
             may_grow.set()
             settle(state)
     assert (threads, len(capacities(memory))) == (["seamark-slots"] * 3, 3)
-    line = "the state has 487.5 kB; snapshots take 1.5 MB of a host's memory, and saves up to 1.9 MB of disk"
+    line = "the state has 487.5 kB; snapshots take 1.5 MB of a host's memory, and checkpoints up to 1.9 MB of disk"
     assert capsys.readouterr().err.count(line) == 1
 
 

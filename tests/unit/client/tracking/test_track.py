@@ -377,7 +377,7 @@ def test_a_full_disk_ends_no_training(tmp_path: Path, monkeypatch, caplog) -> No
 
     monkeypatch.setattr(saving.HashedFile, "write", full)
     assert result(simple(5), seamark.track, directory=tmp_path, save_every=0) == result(simple(5), Plain)
-    assert "step 5 is not saved, so a later run would go on from an earlier one" in notes(caplog)
+    assert "step 5 is not saved, so a later run would resume from an earlier step" in notes(caplog)
     assert "No space left on device" in notes(caplog)
 
 

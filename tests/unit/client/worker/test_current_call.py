@@ -59,5 +59,5 @@ def test_the_timeouts_are_those_of_the_wrapper_unless_the_environment_sets_other
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "5min"])
 def test_a_timeout_that_is_not_valid_is_refused_by_name(text: str) -> None:
-    with pytest.raises(ValueError, match=f"SEAMARK_IDLE_TIMEOUT={text} is no timeout"):
+    with pytest.raises(ValueError, match=f"SEAMARK_IDLE_TIMEOUT={text} is not a valid timeout"):
         timeouts_from({"SEAMARK_IDLE_TIMEOUT": text})

@@ -70,7 +70,7 @@ def test_a_sigterm_before_the_wrapper_starts_is_handled_at_the_first_ping(page: 
 def test_a_sigterm_that_no_ping_will_handle_is_not_swallowed_silently(page: ProgressPage, caplog) -> None:
     seamark.on_preemption(lambda: None)
     os.kill(os.getpid(), signal.SIGTERM)
-    assert "has to ask seamark.preempted()" in caplog.text
+    assert "has to check seamark.preempted()" in caplog.text
 
 
 def test_a_loop_can_poll_preempted_instead_of_registering_a_callback(page: ProgressPage) -> None:
