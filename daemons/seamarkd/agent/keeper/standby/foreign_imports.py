@@ -19,8 +19,8 @@ from ..imports.import_log import LOG_BYTES, ImportLog, Step, stamp
 
 CODE = "\0code"
 """Placeholder for the job's Seamark directory, which differs between nodes. No real path contains NUL."""
-SET_BY_AUTO_RESUME = {"PYTHONPATH", "SEAMARK_LOOPS_DIRECTORY"}
-"""Environment variables with paths that ``--auto-resume`` changes before the script starts.
+SET_BY_AUTO_RESUME = {"PYTHONPATH", "SEAMARK_LOOPS_DIRECTORY", "SEAMARK_PARENT_PROGRAM"}
+"""Environment variables that ``--auto-resume`` changes before the script starts.
 
 They change identically on all ranks, and are transferred in the same way as ``sys.path``.
 """
