@@ -18,7 +18,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Literal, NamedTuple
 
-from ..shared import init_again
+from ..shared import after_import, init_again
 from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
@@ -227,7 +227,7 @@ def use_threads(count: int) -> None:
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(count)
     else:
-        sys.meta_path.insert(0, ThreadsOfTorch(count))
+        after_import.AfterImport("torch", partial(_prepare_torch, count, threads_asked_for(os.environ))).install()
     blas_count = threads_asked_for(os.environ, "OPENBLAS_NUM_THREADS") or count
     if "numpy" in sys.modules and blas_count > 1:
         set_openblas_threads(blas_count)
@@ -243,36 +243,11 @@ def threads_asked_for(environ: Mapping[str, str], *names: str) -> int:
     return 0
 
 
-class ThreadsOfTorch(importlib.abc.MetaPathFinder):
-    """Sets the number of threads right after the script has imported torch, applies ``init_again``, and removes itself.
-
-    A number that the script itself has put into the environment takes precedence.
-    """
-
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self._asked_before = threads_asked_for(os.environ)
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        if fullname != "torch":
-            return None
-        sys.meta_path.remove(self)
-        spec = importlib.util.find_spec(fullname)
-        if spec is None or spec.loader is None:
-            return spec
-        loader, execute = spec.loader, spec.loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            del loader.exec_module
-            execute(module)
-            init_again.give_each_group_new_keys()
-            asked = threads_asked_for(os.environ)
-            module.set_num_threads(asked if asked and asked != self._asked_before else self._count)
-
-        loader.exec_module = exec_module  # type: ignore[method-assign]
-        return spec
+def _prepare_torch(count: int, asked_before: int) -> None:
+    """Sets up a torch that the script has just imported. A thread count that the script has set takes precedence."""
+    init_again.give_each_group_new_keys()
+    asked = threads_asked_for(os.environ)
+    sys.modules["torch"].set_num_threads(asked if asked and asked != asked_before else count)
 
 
 def set_openblas_threads(count: int) -> None:

@@ -3,6 +3,7 @@
 The job's interpreter may have no Seamark, or another release. So this package loads them by path, from the client that
 was installed with this keeper. They may import only the standard library and, by relative imports, each other.
 
+    after_import    calls a function when the script imports a module
     code_copy       makes the job's copy of Seamark
     init_again      lets a script call `init_process_group` a second time
     main_script     loads a script into `__main__`
@@ -17,11 +18,12 @@ import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from seamark._base import code_copy, main_script, marks, own_descriptor, source_files, system_calls
+    from seamark._base import after_import, code_copy, main_script, marks, own_descriptor, source_files, system_calls
     from seamark._torch import init_again, torch_threads
 
 __all__ = [
     "DIRECTORIES",
+    "after_import",
     "code_copy",
     "init_again",
     "main_script",
