@@ -212,7 +212,7 @@ class LeftGradients:
             self._commits = WATCHED_STEPS
             tell_user(
                 "a step adds to gradients of the step before, which a fault would delete: pass "
-                "live.optimizer.zero_grad to live.commit(). To add up gradients, call backward() several times in "
+                "live.optimizer.zero_grad to live.commit(). To accumulate gradients, call backward() several times in "
                 "one step"
             )
         self._left = {}

@@ -84,7 +84,7 @@ def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], stat
     if names := effects.worth_naming():
         cure = "; take batches from live.data()" if effects.uses_iterator else ""
         tell_user(
-            "the training goes on, but these variables of its loop have their first values again: "
+            "the run resumes, but these variables of its loop are reset to their initial values: "
             f"{some(names, ', ')}. If the result depends on them, compute them from the step, or return them from "
             f"build() in a dict{cure}",
             tuple(names),
@@ -102,7 +102,7 @@ def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, h
         tell_user(REPEATED_LINES)
     if has_counted and loop.counts_by_enumerate:
         tell_user(
-            "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
+            "the run resumes, but enumerate() counts from 0 again. If the result depends on that number, use "
             "state.batch_index or state.step"
         )
 

@@ -26,6 +26,8 @@ EXTRA_SHARE, MOST_EXTRAS = 0.02, 4
 """Limits on snapshots taken ahead of the interval: their fraction of the time, and their number in a row."""
 FOLLOWED_EPOCHS = 2
 """The number of initial epochs assumed to end with an evaluation and a checkpoint, until their period is known."""
+REPORT_AFTER = 15.0
+"""Seconds of training after which the cost is reported, if snapshots are so cheap that `CREDIT` still lasts."""
 NEVER = 2**40
 
 
@@ -78,7 +80,7 @@ class Pacing:
     def __init__(self, share: Overhead) -> None:
         self.share, self.failures = share, Failures()
         self.is_asked = self.is_in_last_epoch = self.is_reported = self.has_probed = self.is_provisional = False
-        self.mean_cost = self._since_snapshot = 0.0
+        self.mean_cost = self._since_snapshot = self._trained = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
         self._costs: deque[float] = deque(maxlen=3)
         self._stretches: deque[Stretch] = deque(maxlen=8)
@@ -128,7 +130,7 @@ class Pacing:
         """Whether `overhead` was measured in steady state, and so is representative of a long run."""
         if self.is_provisional:
             return False
-        if self.interval <= self.step_seconds:
+        if self.interval <= self.step_seconds or (self._credit > CREDIT / 2 and self._trained >= REPORT_AFTER):
             return self._snapshots >= 12
         return self._votes_without_snapshot > len(self._stretches)
 
@@ -153,6 +155,7 @@ class Pacing:
         """
         self._stretches.append(stretch)
         self._since_snapshot += stretch.seconds
+        self._trained += stretch.seconds
         self._extras = min(MOST_EXTRAS, self._extras + EXTRA_SHARE * stretch.seconds / max(self.cost, 1e-6))
         self.failures = self.failures._replace(seconds=self.failures.seconds + stretch.seconds, is_stopped=False)
         if batches_left is not None:

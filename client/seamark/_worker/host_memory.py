@@ -98,10 +98,7 @@ class Area(NamedTuple):
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Locks the area against other processes.
-
-        Unlike `held`, it may be nested, and a forked child does not inherit it.
-        """
+        """Locks the area against other processes. Unlike with `held`, a forked child does not inherit the lock."""
         fcntl.lockf(self.fd, fcntl.LOCK_EX, 1, self.start)
         try:
             yield

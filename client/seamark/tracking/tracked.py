@@ -248,7 +248,7 @@ class Tracked:
     def _name_end(self, length: str) -> None:
         if own_rank() == 0 and self._call.restarts == 0:
             tell_user(
-                f"the run in {self._run.training.directory} is already complete ({length}), so the loop is skipped. "
+                f"the run in {self._run.training.directory} already has {length}, so this loop is skipped. "
                 "To start again, remove that directory or name another one"
             )
 

@@ -53,7 +53,8 @@ class PastJob(msgspec.Struct):
         """Describes where and when the job ran, and how it ended."""
         lost = "it still runs, or its machine is lost" if is_last else "it has vanished, probably with its machine"
         end = f"last seen at {date_and_time(self.seen, seconds=True)}: {lost}"
-        outcome = "preempted, " * self.is_preempted + (self.result or end)
+        outcome = (self.result or end).replace("cancelled: stopped: ", "stopped: ")
+        outcome = "preempted, " * self.is_preempted + outcome
         return f"on {self.host} from {date_and_time(self.began, seconds=True)}, {outcome}"
 
 

@@ -4,7 +4,7 @@ SAVES = "saves step"
 """The beginning of a job's status while it writes an emergency checkpoint."""
 NOTHING_KNOWN = "no step is on the disk, unless the script has saved one by itself"
 GOES_ON = "to go on from there, run the job's command again"
-NOTHING_KEPT = "Seamark keeps no state of this job on the disk"
+NOTHING_KEPT = "Seamark keeps no saved state of this job"
 RUNS = "runs"
 ROUTINE = ("waits for nodes", "starts the ", "all ranks completed", "stops the workers")
 """The beginnings of the statuses that every healthy job passes through."""

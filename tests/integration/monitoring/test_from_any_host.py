@@ -73,7 +73,7 @@ def test_the_output_of_all_ranks_is_printed_and_followed_on_another_host(one: Su
     with running(one, tmp_path, "far") as run:
         assert one.command("logs", "far", **there) == "[rank 0] begins 0\n[rank 1] begins 1\n"
         assert one.command("logs", "far", "--rank", "1", "-n", "1", **there) == "[rank 1] begins 1\n"
-        assert "has no rank 7 in this suite; ranks here: 0, 1" in one.command(
+        assert "has no rank 7 in this cluster; ranks here: 0, 1" in one.command(
             "logs", "far", "--rank", "7", code=64, **there
         )
         command = [*SEAMARK, "logs", "far", "-f"]

@@ -140,7 +140,7 @@ class AttributeState:
         """Tells the user what the loaded state does not have."""
         if self._lost:
             tell_user(
-                f"the training goes on, but these attributes have their first values again: {some(self._lost, ', ')}. "
+                f"the run resumes, but these attributes are reset to their initial values: {some(self._lost, ', ')}. "
                 "If the result depends on them, make them plain data or tensors, or create them before the first step"
             )
 

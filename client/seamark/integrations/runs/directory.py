@@ -15,6 +15,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from seamark._base.environment import FROM_SCRATCH
 from seamark._base.exceptions import RestartAbort
 from seamark._base.urls import is_url
 from seamark._objects import saves
@@ -122,6 +123,8 @@ def discard(path: str, record: RunRecord) -> None:
     """Deletes the run record and the saved states in a directory, unless they belong to this job."""
     events = _events_in(path, tolerates=True)
     if all(event.job != record.job for event in events):
+        if FROM_SCRATCH in os.environ and only(TrainingStarted, events):
+            tell_user(f"--from-scratch deletes the earlier run in {path}, with its checkpoints")
         for training in only(TrainingStarted, events):
             if not f"{(state := record.absolute(training.directory))}/".startswith(f"{path}/"):
                 remove(state)

@@ -130,7 +130,7 @@ def run(
       srun seamark run --nproc-per-node 8 --auto-resume train.py
 
     \b
-    On the suite that seamark up started:
+    On the cluster that seamark up started:
       seamark run --nnodes 2 --nproc-per-node 8 train.py
       seamark run --checkpoint-dir /data/run7 -m mypackage.train
       seamark run --attach train-3f2a       follow a running job again
@@ -145,19 +145,19 @@ def run(
 
     Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows what the
     ranks print and the job's progress, and exits with its result (seamark --help lists the exit codes). With
-    --standalone, rank 0 has the command's input. A job of the suite keeps running if the terminal is closed.
+    --standalone, rank 0 has the command's input. A job of the cluster keeps running if the terminal is closed.
 
     \b
     Signals to this command:
       SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (SEAMARK_SAVE_TIMEOUT)
       Ctrl-C            stops the job: each rank gets 10 s; on a terminal, press it twice within 5 s
-                        One more skips the last save, which writes the newest snapshot to the disk
+                        One more skips the emergency checkpoint, which saves the newest snapshot
       SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
     """
     given = given_options()
     if attach is not None:
         if script is not None or standalone:
-            raise click.UsageError("--attach JOB follows a running job of the suite: remove SCRIPT and --standalone")
+            raise click.UsageError("--attach JOB follows a running job of the cluster: remove SCRIPT and --standalone")
         suite = load(config, os.environ, {})
         make_stderr_nonblocking()
         connect = _connector(suite)
@@ -202,7 +202,7 @@ def run(
             standalone, settings, master_port = True, None, None
     if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
         # So that a command line of torchrun works without any setup.
-        click.echo("no suite was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
+        click.echo("no cluster was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
         standalone, settings = True, None
     # Without a name, the same command continues its last run.
     continues = resume if resume is not None else independent
@@ -330,7 +330,7 @@ def default_name(stem: str, last_run: str, *, continues: bool, has_copies: bool)
 
 
 def _unfinished_run(stem: str, argv: list[str]) -> str:
-    # Imported only here: a job of the suite does not need the code that reads databases.
+    # Imported only here: a job of the cluster does not need the code that reads databases.
     from seamarkd.cli.run.unfinished_run import unfinished_run
 
     return unfinished_run(standalone_directory(), stem, argv, str(Path.cwd()))

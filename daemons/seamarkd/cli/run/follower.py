@@ -419,5 +419,5 @@ def _live_line(console: Console) -> Live:
 
 def without_coordinator(status: JobStatus) -> JobStatus:
     """The last known status, and that there is no newer one."""
-    ranks = "; the ranks that live go on without it" if status.alive else ""
+    ranks = "; the running ranks continue without it" if status.alive else ""
     return replace(status, sentence=f"the coordinator does not answer{ranks}")

@@ -103,7 +103,7 @@ def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mappi
     """
     most_first = sorted(slots, reverse=True)[:min_nodes]
     if not most_first or not most_first[-1]:
-        raise click.UsageError(f"--nproc-per-node {kind}: the suite has no node for new jobs: write a number")
+        raise click.UsageError(f"--nproc-per-node {kind}: the cluster has no node for new jobs: write a number")
     count = min(MAX_WORKERS, most_first[-1])
     if kind == "cpu" or VISIBLE not in environ:
         return count

@@ -72,8 +72,8 @@ def logs(
       seamark logs train-3f2a --failed -n 30      the last lines of the ranks that failed
       seamark logs train-3f2a -f
 
-    Files that this host can read are read directly, also without the suite. The agents of the other nodes send theirs.
-    A node that can't is named.
+    Files that this host can read are read directly, also without the daemons. The agents of the other nodes send
+    theirs. A node that can't is named.
 
     A rank keeps the number that it had at its start, as in the name of its log file. -n reads only the newest file of
     each rank.
@@ -94,7 +94,7 @@ def logs(
             find(job, homes, found.refusal)
         selection = Selection(rank, generation)
         if not any(map(selection.includes, files)) and not (follow and not files):
-            where = "in this suite" if has_all_hosts else "on this host"
+            where = "in this cluster" if has_all_hosts else "on this host"
             raise click.UsageError(
                 no_match(job, selection, files, where) + (f"; its logs are in {directory}" if directory else "")
             )

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark.protocol.messages import JobProgress, SaveReport, TrainingReport
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, SAVES
 from seamarkd.coordinator.model.notes import LONGEST_NOTE
 
 DIRECTORIES_KEPT = 32
@@ -157,7 +157,7 @@ def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succe
     """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume."""
     saved = {name for name, disk in disks.items() if disk.step >= 0}
     if has_succeeded and not saved and (disks or trainings):
-        return "Seamark keeps no saved state of this job"
+        return NOTHING_KEPT
     # A framework may have written checkpoints that no rank reports.
     lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
     if has_succeeded and not unsaved(disks):

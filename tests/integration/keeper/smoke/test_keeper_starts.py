@@ -85,7 +85,7 @@ def test_a_worker_is_bound_before_its_script_and_others_are_not(directory: Path,
                 exited, printed = await session.run(slot, session.script(script), env=more, cpus=cpus)
                 assert (exited.status, exited.forked) == (0, not more)
                 assert printed.splitlines()[-1] == str(expected)
-            assert "seamark: can't bind to processors [65535]: Invalid argument" in printed
+            assert "seamark: can't bind to CPUs [65535]: Invalid argument" in printed
 
     play(scenario())
 

@@ -170,7 +170,7 @@ def test_any_object_of_a_model_or_a_callback_is_restored(
         return helper.rows, helper.total.item()
 
     assert (attempt(3), attempt(4), attempt(5)) == (([0, 1, 2], 3), ([0, 1, 2, 3], 6), ([0, 1, 2, 3, 4], 10))
-    assert "first values" not in caplog.text
+    assert "initial values" not in caplog.text
 
 
 STEPS, best = [], -1

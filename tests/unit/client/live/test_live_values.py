@@ -347,7 +347,7 @@ def test_after_a_fault_the_terminal_names_reset_variables_and_code_that_was_left
         function()
     assert not caplog.text
     function()
-    assert "have their first values again: seen." in caplog.text
+    assert "are reset to their initial values: seen." in caplog.text
     assert "the code after live.commit() is not repeated" in caplog.text
 
 

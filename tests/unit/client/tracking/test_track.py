@@ -424,7 +424,7 @@ def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:
     result(simple(3), seamark.track, directory=tmp_path)
     assert notes(caplog) == ""
     assert result(simple(3), seamark.track, directory=tmp_path) == (result(simple(3), Plain)[0], 0)
-    assert f"the run in {tmp_path} is already complete (3 steps), so the loop is skipped. To start" in notes(caplog)
+    assert f"the run in {tmp_path} already has 3 steps, so this loop is skipped. To start" in notes(caplog)
 
 
 @pytest.mark.parametrize(

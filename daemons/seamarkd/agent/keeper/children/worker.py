@@ -149,7 +149,7 @@ def bind_to(cpus: Sequence[int]) -> None:
         try:
             os.sched_setaffinity(0, cpus)
         except OSError as error:
-            print(f"seamark: can't bind to processors {cpus}: {error.strerror}", file=sys.stderr, flush=True)
+            print(f"seamark: can't bind to CPUs {cpus}: {error.strerror}", file=sys.stderr, flush=True)
 
 
 def prepare_checkpoints() -> None:
@@ -176,7 +176,7 @@ def prepare_auto_resume() -> None:
         try:
             importlib.import_module("seamark.integrations.auto_resume").install()
         except ModuleNotFoundError as error:
-            print(f"seamark: the script runs as without --auto-resume: {error}", file=sys.stderr, flush=True)
+            print(f"seamark: the script runs without --auto-resume: {error}", file=sys.stderr, flush=True)
 
 
 def prepare_main(main: ModuleType) -> None:
