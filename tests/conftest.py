@@ -24,6 +24,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# The workers of pytest-xdist inherit this from readline. With it, seamark status would fold its tables in a pipe.
+os.environ.pop("COLUMNS", None)
+
 # From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import these again.
 multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader", "transformers.trainer"])
 

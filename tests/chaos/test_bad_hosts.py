@@ -52,7 +52,6 @@ def test_a_host_whose_ranks_crash_is_left_after_three_faults(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, kind: str, rank: int
 ) -> None:
     """Rank 0 is on the host that also has the TCPStore."""
-    monkeypatch.delenv("COLUMNS", raising=False)  # with it, seamark status folds its tables
     home: Path = tmp_path_factory.mktemp("b")
     with hosts_of(home, 3) as hosts:
         job = run(hosts, "first", kind, f"first-host-of-{rank}", "--max-restarts", "3")
