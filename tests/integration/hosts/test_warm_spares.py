@@ -103,7 +103,7 @@ def test_a_rank_works_until_its_next_node_is_ready_also_if_daemons_restart(two: 
     first = job.start(0)
     here, there = first["node"], other_node(two, first["node"])
     job.hold.touch()
-    assert f"rank 0 moves to {there} as soon as" in two.command("drain", here)
+    assert f"rank 0 moves to {there} once" in two.command("drain", here)
     wait_for("the wait", lambda: f"the job trains until {there} has imported" in job.run.text())
     (earlier,) = wait_for("a warm keeper", lambda: job.keepers() - {first["keeper"]})
     os.kill(first["pid"], 0)

@@ -115,4 +115,4 @@ def test_a_damaged_file_costs_only_its_own_records(
         database.save_accounts({f"{int(NOON):012d}/t/run/0": to_json(JobTime("good", "", "run", NOON))}, NOON)
     found = from_this_host(tmp_path, NOON)
     assert [record.job for record in found.times] == ["good"]
-    assert f"without {jobs}/bad/manifest.db: " in capsys.readouterr().err
+    assert f"omits {jobs}/bad/manifest.db: " in capsys.readouterr().err

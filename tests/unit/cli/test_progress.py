@@ -1,0 +1,74 @@
+"""The lines of ``seamark run`` without ``--verbose``."""
+
+import pytest
+from msgspec.structs import replace
+
+from seamark.protocol.messages import Incident, Stamps
+from seamarkd.cli.run.progress import MAX_REQUESTS, SLOW, Events, Recoveries, recovery_line
+from support.statuses import job
+
+RUNS = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
+KILLED = "rank 1 killed by SIGKILL; all workers are restarted"
+
+
+def printed(*sentences, seconds=1.0):
+    events, incidents, lines = Events(), 0, []
+    for number, sentence in enumerate(sentences):
+        incidents += sentence == KILLED
+        lines.append(events.take(replace(RUNS, sentence=sentence, incidents=incidents), number * seconds))
+    return list(filter(None, lines))
+
+
+def incident(number=1, **stamps):
+    reported = {"j/0": Stamps(**{"first_step": 5.0, "pause": 2.0, "step": 80, "repeated_steps": 20} | stamps)}
+    return Incident(number, "j", 0, [], [], -1, -1.0, [], reported, {}, [])
+
+
+def test_a_healthy_job_prints_nothing():
+    assert printed("waits for nodes", "starts the workers", *["runs"] * 100, "stops the workers") == []
+
+
+def test_each_failure_is_printed_once():
+    assert printed("runs", KILLED, KILLED, "starts the workers", "runs", KILLED, "runs") == [KILLED, KILLED]
+
+
+def test_a_wait_and_its_end_are_printed():
+    assert printed("waits for its turn", "starts the workers", "runs", "runs") == ["waits for its turn", "is running"]
+
+
+def test_a_slow_start_is_printed_once():
+    assert printed(*["starts the workers"] * 5, seconds=SLOW / 2) == ["starts the workers"]
+
+
+@pytest.mark.parametrize(
+    ("stamps", "step_seconds", "line"),
+    [
+        ({}, 0.5, "resumed from step 80; lost about 12.0 s: a pause of 2.0 s and 20 repeated steps"),
+        ({}, 0.0, "resumed from step 80; lost a pause of 2.0 s and 20 repeated steps"),
+        ({"repeated_steps": 0}, 0.5, "resumed from step 80; lost 2.0 s"),
+        ({"repeated_steps": -1, "step": -1}, 0.5, "restarted; lost 2.0 s, plus any steps that it repeats"),
+    ],
+)
+def test_a_recovery_names_its_step_and_the_lost_time(stamps, step_seconds, line):
+    assert recovery_line(incident(**stamps), step_seconds) == line
+
+
+def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
+    recoveries = Recoveries()
+    for step, seconds in ((0, 1.0), (10, 60.0), (100, 105.0)):
+        recoveries.observe(replace(RUNS, step=step, running_for=seconds))
+        assert not recoveries.should_ask()
+    recoveries.observe(replace(RUNS, step=81, running_for=200.0, incidents=1))
+    assert recoveries.should_ask()
+    assert recoveries.lines([incident(first_step=-1.0)]) == []
+    assert recoveries.lines([incident()]) == [recovery_line(incident(), 0.5)]
+    assert (recoveries.lines([incident()]), recoveries.is_pending) == ([], False)
+
+
+def test_an_attached_command_skips_earlier_restarts_and_stops_asking():
+    recoveries, requests = Recoveries(), 0
+    recoveries.observe(replace(RUNS, incidents=1))
+    for step in range(100):
+        recoveries.observe(replace(RUNS, incidents=2, step=step))
+        requests += recoveries.should_ask()
+    assert (requests, recoveries.lines([incident()])) == (MAX_REQUESTS, [])
