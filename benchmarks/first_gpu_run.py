@@ -1,4 +1,4 @@
-"""A first run on a host's GPUs: its checks, the tests, the benchmark of a whole run, and one report of all that."""
+"""A first run on a host's GPUs: checks, tests, generated scripts, pinning and a benchmark, with one report."""
 
 from __future__ import annotations
 
@@ -39,6 +39,10 @@ FULLEST = 0.8
 """Of a GPU's memory. Snapshots and restores need a part of the rest."""
 SIMULATED_STATE = 4e6
 """Bytes of a rank. Simulated GPUs compute on the processors, where a model that fills them takes minutes for a step."""
+SCRIPTS = 8
+"""The number of generated training scripts that run with failures."""
+MAX_PINNED = 4e9
+"""Bytes for each GPU in the measurement of pinning."""
 MOST_LINES = 60
 """Of one kind of errors, in the report."""
 EXAMPLES = """\b
@@ -63,7 +67,7 @@ class Report:
         with contextlib.suppress(OSError, KeyError):  # In a container, a user may have no name.
             self._names.append(getpass.getuser())
         self.sections: list[str] = []
-        self.results = dict.fromkeys(("host", "tests", "benchmark"), "not run")
+        self.results = dict.fromkeys(("host", "tests", "scripts", "pinning", "benchmark"), "not run")
 
     def quoted(self, lines: Sequence[str]) -> str:
         """A block of code without secrets."""
@@ -116,6 +120,22 @@ def run_tests(report: Report, arguments: Sequence[str]) -> None:
     report.sections += ["## The tests", report.quoted(summary)]
     if errors := [line for line in lines if line.startswith(("E  ", "___"))]:
         report.sections.append(report.quoted(errors[: 5 * MOST_LINES]))
+
+
+def run_scripts(report: Report, gpus: Record, quick: bool) -> None:
+    """Runs generated training scripts on the GPUs with failures, and compares them with plain Python."""
+    seeds = map(str, range(1, 2 if quick else SCRIPTS + 1))
+    # These choices fit every seed.
+    choices = ["device=gpu", "compile=no", "optimizer=AdamW", "failure=kill", *["parallelism=no"] * (gpus["count"] < 2)]
+    command = (REPOSITORY / "scripts/test-recipes.sh", "--visible-gpus", "--jobs", "1")
+    report.results["scripts"], lines = shown(*command, *seeds, *choices)
+    report.sections += ["## Generated scripts", report.quoted(lines[-MOST_LINES:])]
+
+
+def measure_pinning(report: Report, size: float) -> None:
+    """Measures how long staging buffers take to pin, and how long that stalls the kernels of a run."""
+    report.results["pinning"], lines = shown(sys.executable, TRAINING / "gpu_pinning.py", str(int(size)))
+    report.sections += ["## Pinning", report.quoted(lines[-MOST_LINES:])]
 
 
 def disk_speed(directory: Path, size: float) -> float:
@@ -249,8 +269,8 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
 @click.command(epilog=EXAMPLES, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--gigabytes", type=click.FloatRange(0, min_open=True), help="At most so much state for each GPU.")
 @click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps, for less noise.")
-@click.option("--quick", is_flag=True, help="A benchmark of 9 steps and one kill; its figures mean nothing.")
-@click.option("--no-tests", is_flag=True, help="Leave out the tests.")
+@click.option("--quick", is_flag=True, help="One script, and a benchmark of 9 steps whose figures mean nothing.")
+@click.option("--no-tests", is_flag=True, help="Leave out the tests and the generated scripts.")
 @click.option(
     "--work-dir",
     type=click.Path(file_okay=False, path_type=Path),
@@ -291,12 +311,16 @@ def main(
             ) from None
         try:
             with run.measuring():
-                click.echo("== 1 of 3: the host")
+                click.echo("== 1 of 5: the host")
                 check_host(report, work)
                 if not no_tests:
-                    click.echo("== 2 of 3: the tests")
+                    click.echo("== 2 of 5: the tests")
                     run_tests(report, for_pytest)
-                click.echo("== 3 of 3: a whole run")
+                    click.echo("== 3 of 5: generated scripts")
+                    run_scripts(report, gpus, quick)
+                click.echo("== 4 of 5: pinning")
+                measure_pinning(report, min(MAX_PINNED, largest_state(gpus, work, gigabytes)[1]))
+                click.echo("== 5 of 5: a whole run")
                 run_benchmark(report, gpus, work, gigabytes, longer, quick)
         finally:
             print("# Seamark's first run on GPUs", report.summary(), *notes, *report.sections, sep="\n\n", file=file)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks this host, runs the tests and the benchmark of a whole run on its GPUs, and writes a report. See --help.
+# Checks this host, runs tests, generated scripts and benchmarks on its GPUs, and writes a report. See --help.
 set -euo pipefail
 checkout=$(cd "$(dirname "$0")/.." && pwd)
 

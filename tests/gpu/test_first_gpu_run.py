@@ -36,9 +36,10 @@ def test_the_report_has_the_host_a_failed_test_and_the_benchmark_but_no_secret(h
     (path,) = tmp_path.iterdir()
     report = path.read_text()
     assert done.returncode == 1, done.stdout
-    assert "host: passed, tests: FAILED, benchmark: passed" in report, report
+    assert "host: passed, tests: FAILED, scripts: passed, pinning: passed, benchmark: passed" in report, report
     for part in ("The GPUs are simulated", "1 passed, 1 failed", "$ODD_NAME", "$CHECKOUT", "Beside the estimate"):
         assert part in report
+    assert report.count("s is pinning; longest kernel") == 2
     assert [text for text in (SECRET, SECRET[::-1], str(ROOT)) if text in report] == []
 
 

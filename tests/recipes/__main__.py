@@ -26,9 +26,10 @@ KEPT = CACHE / "recipes"
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
 @click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
+@click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
 @click.option("--jobs", type=click.IntRange(1, 32), default=3, show_default=True, help="Scripts that run at a time.")
-def main(words, cover, plain, reduces, without_daemons, show, jobs):
+def main(words, cover, plain, reduces, without_daemons, visible_gpus, show, jobs):
     """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
 
     \b
@@ -54,7 +55,7 @@ def main(words, cover, plain, reduces, without_daemons, show, jobs):
     click.echo(f"{len(recipes)} scripts cover {len(covered)} of {len(COMPATIBLE_PAIRS)} compatible pairs of choices")
     with (
         tempfile.TemporaryDirectory(prefix="seamark-") as place,
-        started(Path(place), has_daemons=not without_daemons) as runners,
+        started(Path(place), has_daemons=not without_daemons, simulates=not visible_gpus) as runners,
         ThreadPoolExecutor(jobs) as pool,
     ):
         verdicts = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))

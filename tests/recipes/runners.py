@@ -33,7 +33,8 @@ def ranks_of(recipe: Recipe) -> int:
 class Runners:
     """Each method runs ``home/train.py`` in ``home/work``, appends to ``home/terminal``, and returns the exit code."""
 
-    def __init__(self, home: Path, stack: ExitStack, *, has_daemons: bool) -> None:
+    def __init__(self, home: Path, stack: ExitStack, *, has_daemons: bool, simulates: bool) -> None:
+        self._prefixes = PREFIXES if simulates else PREFIXES | {"gpu": ()}
         self._home, self._stack = home, stack
         self._lock, self._numbers = threading.Lock(), itertools.count()
         self._variables = {"OMP_NUM_THREADS": "1", "TMPDIR": str(home)}
@@ -46,7 +47,7 @@ class Runners:
         if not self._cluster:
             return self._fork(home, recipe, resumes=True)
         path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
-        prefix = (*PREFIXES[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
+        prefix = (*self._prefixes[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
         options, request = ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume"), home / "records/sigterm"
         # One import for all processes of the job, where the default has one for each rank and each standby.
         options += ("--preload", "numpy,torch,torch._dynamo" + IMPORTS.get(recipe["parallelism"], ""))
@@ -71,7 +72,7 @@ class Runners:
         address = self._home / f"{device}.socket"
         with self._lock:
             if not address.exists():
-                command = [*PREFIXES[device], sys.executable, Path(__file__).with_name("fork_server.py"), address]
+                command = [*self._prefixes[device], sys.executable, Path(__file__).with_name("fork_server.py"), address]
                 # Otherwise an import that asks for GPUs starts the driver, which no forked process can use.
                 env = os.environ | self._variables | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
                 server = self._stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
@@ -81,6 +82,6 @@ class Runners:
 
 
 @contextmanager
-def started(home: Path, *, has_daemons: bool = True) -> Iterator[Runners]:
+def started(home: Path, *, has_daemons: bool = True, simulates: bool = True) -> Iterator[Runners]:
     with ExitStack() as stack:
-        yield Runners(home, stack, has_daemons=has_daemons)
+        yield Runners(home, stack, has_daemons=has_daemons, simulates=simulates)
