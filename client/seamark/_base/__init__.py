@@ -1,4 +1,15 @@
-"""Internal helpers that need only the standard library. Every other part of Seamark may import them."""
+"""Internal helpers that need only the standard library. Every other part of Seamark may import them.
+
+Processes and the kernel: ``container_init``, ``marks``, ``own_descriptor``, ``proc``, ``scheduling``, ``system_calls``
+and ``timers``.
+
+Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``main_script``,
+``patching``, ``source_files`` and ``user_code``.
+
+Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``nccl_files`` and ``value_checks``.
+
+Files and text: ``files``, ``passwords``, ``shortening`` and ``urls``.
+"""
 
 from seamark._base.legacy_modules import share_loaded_modules
 

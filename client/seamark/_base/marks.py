@@ -17,21 +17,24 @@ import signal
 from .system_calls import pidfd_open, pidfd_send_signal
 
 RLIMIT_LOCKS = 10
-"""include/uapi/asm-generic/resource.h; Python's `resource` has no name for it."""
+"""The resource number from include/uapi/asm-generic/resource.h. Python's `resource` has no constant for it."""
 BIT = 1 << 62
-"""Set in every mark: no limit that a person sets is so high."""
+"""The bit that is set in every mark, which makes marks larger than any limit that a user would set."""
 MARKS = range(BIT, 2 * BIT)
-"""A process without a mark usually has "unlimited", which is -1 up to Python 3.14 and 2**64 - 1 from 3.15 on."""
+"""The range of valid marks.
+
+It excludes "unlimited", the usual limit of an unmarked process: -1 up to Python 3.14, and 2**64 - 1 from 3.15 on.
+"""
 LIFE_BITS = 22
 
 
 def mark_of(door: str, slot: str, incarnation: str) -> int:
-    """The mark of one start of a worker.
+    """Returns the mark for one incarnation of a worker.
 
     Args:
-        door: the address of its agent: two agents of a host may have jobs of the same name.
-        slot: the worker's slot; the name of the job is in it.
-        incarnation: the id of this start.
+        door: the agent's socket address. It is included because two agents on a host may have jobs of the same name.
+        slot: the worker's slot, which includes the job name.
+        incarnation: the random id of the worker process.
     """
     return BIT | _bits(f"{door}\0{slot}", 62 - LIFE_BITS) << LIFE_BITS | _bits(incarnation, LIFE_BITS)
 
@@ -42,7 +45,7 @@ def new_mark() -> int:
 
 
 def slot_of(mark: int) -> int:
-    """The part that the marks of all workers of one slot have in common."""
+    """Returns the high bits of a mark, which are equal for all workers of one slot."""
     return mark >> LIFE_BITS
 
 
@@ -91,7 +94,10 @@ def kill_marked(mark: int) -> list[int]:
 
 
 def _kill(pid: int) -> bool:
-    """Kill a process; True if it had not ended yet, also if it can't be killed because it changed its user."""
+    """Sends SIGKILL to a process, and returns whether it has yet to exit.
+
+    The result is also True for a running process that can't be killed because it has changed its user.
+    """
     pidfd = pidfd_open(pid)
     try:
         with contextlib.suppress(PermissionError):

@@ -1,4 +1,4 @@
-"""Finds changes of the state that a fault would lose or repeat, and names them."""
+"""Detects and reports state changes in a ``live.commit()`` loop that a restart would lose or apply twice."""
 
 from __future__ import annotations
 
@@ -24,24 +24,27 @@ from seamark._torch.tensors import is_sharded, local, tensors_in, version_of
 from seamark._worker.notices import tell_user
 
 WATCHED_STEPS = 100
-"""For so many steps after each start, gradients are checked: it may make the processor wait for the GPU."""
+"""The number of steps after each start in which gradients are checked. The check may force a CPU-GPU sync."""
 
 Updates = Sequence[Callable[[], object]]
 
 
 class ChangeOutsideCommit(RestartAbort, RuntimeError):
-    """Ends the job. A restart would undo or repeat the change, and the job would succeed with a wrong result."""
+    """Raised for a state change that ``live.commit()`` does not protect.
+
+    It aborts the job, because a restart would undo or repeat the change and the job would succeed with a wrong result.
+    """
 
 
 class StepChecks:
-    """The checks of each step, which need no other rank.
+    """Rank-local checks that each step changes the training state only in ``live.commit()``.
 
-    Each step compares the versions of the parameters. These miss a write to ``.data`` or to a shard, and other objects
-    have none. So a full check also compares values.
+    Each step compares the parameters' version counters. The counters miss writes to ``.data`` or to a shard, and other
+    objects have no counter, so a *full check* also compares checksums of the values.
 
     Args:
-        state: what is checked.
-        own: its objects that each rank copies.
+        state: the training state to check.
+        own: the small rank-local objects of that state, which each rank copies.
     """
 
     def __init__(self, state: TrainingState, own: OwnState) -> None:
@@ -59,18 +62,18 @@ class StepChecks:
         self._committed_steps: dict[str, int] = {}
 
     def begin_loop(self, variables: Iterable[object]) -> None:
-        """Takes note of the objects in the variables of the script's function."""
+        """Records parameter versions, and the untracked objects reachable from the training function's variables."""
         self._accept_changes()
         self._before_ddp = None
         self._in_function = UntrackedObjects(self._state, variables)
 
     def begin_step(self, *, is_full_check: bool) -> None:
-        """Before the script's code of a step."""
+        """Records checksums if this step gets a full check. Call it before the loop body."""
         self._is_full_check = is_full_check
         self._values = self._present_values()
 
     def before_new_ddp(self, step: int) -> None:
-        """DDP's constructor writes to all parameters, but the same values."""
+        """Makes the next parameter check use checksums: DDP's constructor bumps versions without changing values."""
         self._check_parameters(step)
         self._before_ddp = self._state.checksums()
 
@@ -97,7 +100,7 @@ class StepChecks:
         self._values = self._present_values()
 
     def end_step(self, step: int) -> None:
-        """After the script's code of a step."""
+        """Checks that the state has not changed since the commit. Call it after the loop body."""
         self._check_parameters(step)
         if changed := self._state.settings.changed():
             raise ChangeOutsideCommit(
@@ -109,7 +112,7 @@ class StepChecks:
             self.name_what_is_not_restored()
 
     def name_what_is_not_restored(self) -> None:
-        """Names the objects with a state that the training has used so far, but ``build`` does not return."""
+        """Warns about stateful objects that the run has used but that ``build`` does not return."""
         for kind in (type(found).__name__ for found in self._in_function.changed()):
             tell_user(
                 f"the loop changes {with_article(kind)} that build() does not return, so a fault resets it: make it "
@@ -129,16 +132,16 @@ class StepChecks:
                     )
 
     def large_objects(self) -> dict[str, Any]:
-        """The states of the objects that a fault does not put back, and that may change only in a commit."""
+        """Returns the states of objects that are not rolled back after a failure, and may change only in a commit."""
         return self._state.other_states(but=self._own.copied | self._own.values)
 
     def _accept_changes(self) -> None:
-        """From now on, parameters may change only by a commit."""
+        """Records the current parameter versions and optimizer step counts as the baseline for later checks."""
         self._committed_steps = dict(self._state.steps_of_optimizers)
         self._versions = list(map(version_of, self._watched.values()))
 
     def _changed_parameter(self) -> str:
-        """A parameter whose version has changed since the step began; empty if there is none."""
+        """Returns the name of a parameter whose version changed since `_accept_changes`, or an empty string."""
         versions = map(version_of, self._watched.values())
         for name, now, before in zip(self._watched, versions, self._versions, strict=False):
             if now != before:
@@ -146,7 +149,10 @@ class StepChecks:
         return ""
 
     def _stepped_optimizer(self) -> str:
-        """An optimizer that has made a step since then. The versions show neither a fused nor a sharded one."""
+        """Returns the name of an optimizer that has stepped since `_accept_changes`, or an empty string.
+
+        Version counters do not reveal the updates of fused or sharded optimizers.
+        """
         counts = self._state.steps_of_optimizers.items()
         return next((name for name, count in counts if count != self._committed_steps.get(name, 0)), "")
 
@@ -184,22 +190,22 @@ class StepChecks:
 
 
 class LeftGradients:
-    """Warns of gradients that add up over several steps. A fault deletes them."""
+    """Warns about gradients that accumulate across commits, because a restart discards them."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._commits = 0
         self._left: dict[str, tuple[torch.Tensor, weakref.ref[torch.Tensor]]] = {}
-        """By optimizer: a parameter whose gradient is from an earlier step, and that gradient."""
+        """Maps an optimizer's name to a parameter with a gradient from an earlier step, and to that gradient."""
         self._hooks: list[Any] = []
         self._steps: dict[str, int] = {}
 
     def before_commit(self) -> None:
-        """Forgets the gradients that the step has deleted."""
+        """Stops watching the gradients that this step has cleared."""
         while self._hooks:
             self._hooks.pop().remove()
         for name, (parameter, left) in list(self._left.items()):
-            # No hook sees the gradient of a shard. But if it was deleted, the new one is another tensor.
+            # Hooks don't fire for sharded parameters, so detect a cleared gradient by tensor identity.
             if is_sharded(parameter) and parameter.grad is not left():
                 del self._left[name]
             else:
@@ -207,7 +213,7 @@ class LeftGradients:
         self._steps = dict(self._state.steps_of_optimizers)
 
     def after_commit(self) -> None:
-        """Warns if an optimizer has used such a gradient, and watches those that are left now."""
+        """Warns if an optimizer used a gradient from an earlier step, then watches the gradients that remain."""
         if any(self._state.steps_of_optimizers[name] != self._steps.get(name, 0) for name in self._left):
             self._commits = WATCHED_STEPS
             tell_user(
@@ -232,7 +238,7 @@ class LeftGradients:
 
 
 def _unsaved_inner_optimizers(state: TrainingState) -> Iterator[tuple[str, torch.optim.Optimizer]]:
-    """By the name of a wrapper such as SAM, the optimizer inside it whose tensors the wrapper does not save."""
+    """Yields (wrapper name, inner optimizer) for wrappers such as SAM whose ``state_dict`` omits the inner state."""
 
     def checksums(found: object) -> set[int]:
         return {checksum(local(tensor)) for tensor in tensors_in(found) if tensor.layout is torch.strided}
@@ -270,14 +276,14 @@ def _has_gradient(parameter: torch.Tensor) -> bool:
 
 
 def _code_of(update: Any) -> object:
-    """Equal for the functions that a line of the script makes in each step."""
+    """Returns a key for an update function that stays equal when the script recreates the function in each step."""
     update = getattr(update, "func", update)
     owner = getattr(update, "__self__", None)
     return id(owner) if hasattr(owner, "state_dict") else 0, getattr(update, "__code__", type(update))
 
 
 def _owners(update: Callable[[], object]) -> Iterator[object]:
-    """The objects with a state that a function changes: its own, or those that a function of the script uses."""
+    """Yields the stateful objects that ``update`` may change: a method's ``self``, or objects that a function uses."""
     if hasattr(owner := getattr(update, "__self__", None), "state_dict"):
         yield owner
     if owner is None and isinstance(update, FunctionType):

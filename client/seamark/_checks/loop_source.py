@@ -1,4 +1,4 @@
-"""Reads the script's loop, to name what a fault takes from it although it is in no object of the training."""
+"""Statically analyzes the script's loop, to find state that a restart loses because no tracked object holds it."""
 
 from __future__ import annotations
 
@@ -32,11 +32,13 @@ Variables = Mapping[str, Any]
 
 
 class ForStatement:
-    """The ``for`` statement that asks for the steps. Without its source, it is taken for a loop that may do anything.
+    """The parsed ``for`` statement of a training loop.
+
+    If the source is unavailable, the loop is assumed to have code after its commit and to be able to exit early.
 
     Args:
-        file: of the script.
-        line: a line of the statement's head.
+        file: the path of the source file.
+        line: a line number within the ``for`` header.
     """
 
     def __init__(self, file: str, line: int) -> None:
@@ -46,7 +48,7 @@ class ForStatement:
         )
         self._loop = next(loops, None)
         functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line]
-        # The nodes go from the outside in.
+        # ast.walk yields outer functions before nested ones.
         innermost = [definition for definition in functions if line <= (definition.end_lineno or 0)][-1:]
         self._before = [node for loop in innermost for node in ast.walk(loop) if getattr(node, "lineno", line) < line]
 
@@ -57,13 +59,13 @@ class ForStatement:
 
     @property
     def counts_by_enumerate(self) -> bool:
-        """Whether the loop numbers its items itself."""
+        """Whether the ``for`` header uses ``enumerate``."""
         nodes = ast.walk(self._loop.iter) if self._loop else ()
         return any(isinstance(node, ast.Name) and node.id == "enumerate" for node in nodes)
 
     @property
     def may_be_left_early(self) -> bool:
-        """Whether the function may go on without the loop's last step."""
+        """Whether the loop may exit before its last step, through ``break`` or ``return``."""
         return self._loop is None or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(self._loop))
 
     @property
@@ -73,11 +75,11 @@ class ForStatement:
         return any(isinstance(node, ast.Attribute) and node.attr == "step" for node in tests)
 
     def effects(self, variables: Variables, is_restored: Callable[[object], bool]) -> Effects:
-        """What the steps leave behind, also in the functions of the script that they call.
+        """Returns the side effects of the loop body, including the user functions that it calls.
 
         Args:
-            variables: those of the function, as the loop begins.
-            is_restored: whether Seamark restores what is in an object.
+            variables: the enclosing function's variables at the start of the loop.
+            is_restored: returns whether Seamark restores the contents of an object.
         """
         effects = Effects(is_restored)
         try:
@@ -89,11 +91,11 @@ class ForStatement:
 
 
 class Effects:
-    """What a step leaves for later ones.
+    """The side effects of a loop body that outlast one step.
 
     Attributes:
         carried: the variables and attributes that get a value in one step and keep it for another.
-        uses_iterator: whether one of these is an iterator.
+        uses_iterator: whether a carried variable is an iterator.
         writes_files: whether a step writes lines to a file.
     """
 
@@ -101,14 +103,14 @@ class Effects:
         self.carried: list[str] = []
         self.writes_files = self.uses_iterator = False
         self._deciding: set[str] = set()
-        """The first parts of the names in conditions."""
+        """The dotted names that appear in ``if`` and ``while`` conditions."""
         self._timers: set[str] = set()
-        """The first components of the names that are assigned a time."""
+        """The dotted names that receive a clock reading."""
         self._is_restored = is_restored
         self._followed: set[tuple[object, ...]] = set()
 
     def worth_naming(self) -> list[str]:
-        """One name for each object in `carried` that is no timer. Those that decide something come first."""
+        """Returns one name per object in `carried`, excluding timers. Names used in conditions come first."""
         by_object: dict[str, list[str]] = {}
         for name in self.carried:
             owner = name.rpartition(".")[0]
@@ -134,12 +136,12 @@ class Effects:
             self._timers |= names(node.func.value)
 
     def read(self, body: list[Any], variables: Variables, *, outer: Mapping[str, str], is_loop: bool = True) -> None:
-        """Adds the effects of the loop's statements, or of a function's.
+        """Analyzes the body of the loop or of a called function, and records its side effects.
 
         Args:
             body: the statements.
-            variables: their values before the first step.
-            outer: the names that the loop has for a function's parameters.
+            variables: the variables in scope, with their values before the first step.
+            outer: maps the function's parameter names to the names of the arguments in the loop.
             is_loop: whether an assigned name outlives these statements without ``global`` or ``nonlocal``.
         """
         nodes = list(_in_order(body))
@@ -169,7 +171,7 @@ class Effects:
             ):
                 continue
             if is_set and not is_filled:
-                # A new wrapper around the same model, as DDP after unfreezing, has nothing of its own.
+                # Rewrapping the same model in DDP, e.g. after unfreezing layers, adds no state.
                 is_carried = (is_loop or bool(dot) or name in declared) and not has_reducer(path[-1])
             else:
                 # A file is an iterator too, but one that the loop writes to carries nothing.
@@ -182,7 +184,7 @@ class Effects:
                 self.carried.append(shown)
 
     def _follow(self, call: ast.Call, variables: Variables, outer: Mapping[str, str]) -> None:
-        """Reads the function that is called, if it is one of the script."""
+        """Records the side effects of a call, and analyzes the callee if it is user code."""
         name = ast.unparse(call.func)
         owner, _, method = name.rpartition(".")
         to_file = name == "print" and any(
@@ -236,12 +238,12 @@ def _nodes_in(file: str) -> list[ast.AST]:
 
 
 def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
-    """The function of the script that a call means, and the name of its ``self``; None for one of a library."""
+    """Resolves a called name to a user function and the name of its ``self``. Returns (None, "") for library code."""
     owner, _, method = name.rpartition(".")
     if path := _objects_along(name, variables):
         found, owner = path[-1], ""
         if not isinstance(found, FunctionType | MethodType):
-            # DDP and torch.compile only hand the call on.
+            # DDP and torch.compile delegate to the wrapped module.
             inside = name_of_wrapped(found)
             entry = "forward" if isinstance(found, torch.nn.Module) else "__call__"
             return _callee(f"{name}.{inside or entry}", variables)
@@ -267,7 +269,10 @@ def _ends_with_commit(body: list[ast.stmt]) -> bool:
 
 
 def _names_in(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
-    """The whole names in these expressions: ``meter.update``, but not ``meter``. A lambda makes its own calls."""
+    """Yields the full dotted names in ``nodes``: ``meter.update``, but not ``meter``.
+
+    Lambdas are skipped, because their calls are explicit and are analyzed separately.
+    """
     for node in nodes:
         if isinstance(node, ast.Name | ast.Attribute):
             yield node
@@ -280,7 +285,7 @@ def _is_commit(node: ast.AST) -> bool:
 
 
 def _in_order(nodes: Iterable[ast.AST], is_certain: bool = True) -> Iterator[tuple[ast.AST, bool]]:
-    """The nodes in the order in which Python comes to them, and whether it does so outside of any ``if``."""
+    """Yields AST nodes in evaluation order, each with a flag that is True outside of any ``if`` statement."""
     for node in nodes:
         children = list(ast.iter_child_nodes(node))
         if isinstance(node, ast.AugAssign):
@@ -288,7 +293,7 @@ def _in_order(nodes: Iterable[ast.AST], is_certain: bool = True) -> Iterator[tup
         elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
             children.reverse()
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
-            # Their variables are their own.
+            # The variables of a comprehension are local to it.
             yield from ((child, True) for child, _ in _in_order(node.generators))
             children = [child for child in children if not isinstance(child, ast.comprehension)]
         elif isinstance(node, ast.For):
@@ -298,7 +303,10 @@ def _in_order(nodes: Iterable[ast.AST], is_certain: bool = True) -> Iterator[tup
 
 
 def _objects_along(name: str, variables: Variables) -> list[Any]:
-    """The objects of a name such as ``self.best``; empty if there is none. No code of the script runs."""
+    """Returns the object for each component of a dotted name such as ``self.best``, without running user code.
+
+    The list is empty if the name can't be resolved.
+    """
     path: list[Any] = []
     for part in name.split("."):
         if part not in variables:

@@ -1,4 +1,4 @@
-"""Finds what a loop changes beside the state of its training, so that the user can be told what a fault resets."""
+"""Finds objects that a loop changes outside the training state, to warn that a restart resets them."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ REPEATED_LINES = (
 
 
 class UntrackedObjects:
-    """The objects with a state that are within reach of some functions or variables, but not in the training state."""
+    """Detects changes to stateful objects that are reachable from ``roots`` but are not in the training state."""
 
     def __init__(self, state: TrainingState, roots: Iterable[object]) -> None:
         self._state = state
         kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
         found = (unprepared(thing) for thing in reachable(roots) if issubclass(type(thing), kinds))
-        # A layer of a sharded model may have other parameters for the moment, so it is known by itself.
+        # Sharded models swap their parameters temporarily, so match layers by module identity.
         layers = {id(layer) for _, model in state.models() for layer in model.modules()}
         outside = [
             thing
             for thing in found
             if id(thing) not in layers and (isinstance(thing, nn.Module) or not state.has(thing))
         ]
-        # An object of the state answers for those inside it, as a SequentialLR does.
+        # A tracked object is assumed to save the objects that it contains, as SequentialLR does.
         holders = (thing for thing in state.objects.values() if outside and not isinstance(thing, torch.nn.Module))
         inside = set(map(id, reachable(getattr(holder, "__dict__", None) for holder in holders)))
         self._before = [(weakref.ref(thing), self._values(thing)) for thing in outside if id(thing) not in inside]
@@ -70,7 +70,7 @@ class UntrackedObjects:
 
 
 def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState) -> None:
-    """Tells the user what a loop of ``call.live`` does not get back when it goes on after a fault."""
+    """Warns if resuming a ``call.live`` loop resets its variables or repeats lines in a file."""
     # Of a model, only parameters and buffers are restored, and the loop assigns neither.
     objects = [thing for thing in state.objects.values() if not isinstance(thing, nn.Module)]
     inner = (value for thing in objects if isinstance(thing, dict) for value in thing.values())
@@ -108,5 +108,5 @@ def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, h
 
 
 def with_article(kind: str) -> str:
-    """The name of a class in a sentence."""
+    """Prefixes a class name with "a" or "an"."""
     return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"

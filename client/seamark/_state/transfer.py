@@ -1,6 +1,6 @@
 """Sends a packed state from one rank to another over Gloo, in large messages with a checksum.
 
-Tensors may be on any device, and arrive in the host's memory.
+Tensors may be on any device, and are received in CPU memory.
 """
 
 from __future__ import annotations
@@ -18,20 +18,19 @@ from seamark._state.encoding import bytes_of, pack, unpack
 from seamark._torch.group import host_group, own_rank
 
 MESSAGE_BYTES = 32 << 20
-"""Large tensors travel in pieces of this size. Smaller tensors travel together: about 100 single messages took 0.1 to
-0.9 s."""
+"""The chunk size for large tensors. Small tensors are batched, as about 100 separate messages took 0.1 to 0.9 s."""
 MESSAGES_TOGETHER = 8
 
 
 class TransferError(RuntimeError):
-    """A state arrived with other bytes than were sent."""
+    """Raised when the checksum of a received state differs from the sender's."""
 
 
 def exchange(routes: Iterable[tuple[int, int]], state_for: Callable[[int], object]) -> dict[int, Any]:
-    """Sends states between ranks, and returns those that this rank has received, by source.
+    """Sends states between ranks, and returns the states that this rank received, keyed by source rank.
 
     Args:
-        routes: pairs of a source and another rank, its target. They are the same on all ranks, and are done in order.
+        routes: (source, target) pairs of distinct ranks, processed in order. All ranks must pass the same routes.
         state_for: called on the source with the target; returns the packed state.
     """
     rank, received = own_rank(), {}
@@ -61,18 +60,21 @@ def send_state(state: object, to: int) -> None:
 
 
 class Receiver:
-    """A packed state that another rank sends. It arrives in the background, while this rank builds its objects.
+    """Receives a packed state from another rank.
+
+    The first messages arrive in the background, so this rank can build its objects before it calls `state`.
 
     Args:
-        source: the rank that sends it.
-        parameters: memory for some of the tensors, by their two keys in the state. It is used where it fits.
+        source: the sending rank.
+        parameters: existing tensors to receive into, keyed by object name and then by tensor name. A tensor is used
+            only if it is contiguous, on the CPU, and has the right dtype and shape.
     """
 
     def __init__(self, source: int, parameters: Mapping[str, Mapping[str, torch.Tensor]] | None = None) -> None:
         self._source = source
         header = _receive(torch.empty(_receive_number(source), dtype=torch.uint8, device="cpu"), source)
         skeleton = msgpack.unpackb(header.numpy().tobytes())
-        # The system adds memory to these tensors where it is written to.
+        # The kernel allocates the pages of these tensors only when they are first written.
         tensors: list[torch.Tensor] = []
         self._state: Any = unpack(skeleton, tensors.append)
         tensors = self._with_own(tensors, parameters or {})
@@ -82,7 +84,7 @@ class Receiver:
     def _with_own(
         self, tensors: list[torch.Tensor], parameters: Mapping[str, Mapping[str, torch.Tensor]]
     ) -> list[torch.Tensor]:
-        """Puts tensors of this rank into the state, in place of those that were to be filled."""
+        """Replaces empty receive buffers with matching tensors from ``parameters``, and returns all the buffers."""
         own: dict[int, torch.Tensor] = {}
         for name, given in parameters.items():
             for key, tensor in given.items():
@@ -93,10 +95,10 @@ class Receiver:
         return [own.get(id(tensor), tensor) for tensor in tensors]
 
     def state(self) -> Any:
-        """The whole state.
+        """Waits for the transfer to complete, and returns the packed state.
 
         Raises:
-            TransferError: it arrived with other bytes than were sent.
+            TransferError: the checksum of the received tensors differs from the sender's.
         """
         total = 0
         while self._under_way:
@@ -112,13 +114,13 @@ class Receiver:
         return self._state
 
     def _expect_next(self) -> list[tuple[list[torch.Tensor], torch.Tensor, Any]]:
-        """The next messages: their pieces, their memory, and the transfers."""
+        """Posts ``irecv`` for the next group of messages, and returns (destinations, buffer, work handle) for each."""
         group = [(pieces, _arriving(pieces)) for pieces in next(self._groups, [])]
         return [(pieces, message, dist.irecv(message, self._source, group=host_group())) for pieces, message in group]
 
 
 def broadcast(tensors: list[torch.Tensor], source: int) -> None:
-    """Gives all ranks the content of one rank's tensors, in one message."""
+    """Broadcasts ``tensors`` in place from rank ``source``, as a single message."""
     pieces = [bytes_of(tensor) for tensor in tensors]
     message = _joined(pieces)
     dist.broadcast(message, source, group=host_group())
@@ -146,19 +148,19 @@ def _receive_number(source: int) -> int:
 
 
 def _joined(pieces: list[torch.Tensor]) -> torch.Tensor:
-    """One message in the host's memory. A single piece that is there already is not copied."""
+    """Concatenates ``pieces`` into one CPU tensor. A single piece that is already on the CPU is not copied."""
     if len({piece.device for piece in pieces}) > 1:
         pieces = [piece.cpu() for piece in pieces]
     return (pieces[0] if len(pieces) == 1 else torch.cat(pieces)).cpu()
 
 
 def _arriving(pieces: list[torch.Tensor]) -> torch.Tensor:
-    """Memory for a message: that of its tensor, if it has only one."""
+    """Returns the receive buffer for a message. A message with a single piece is received in place."""
     return pieces[0] if len(pieces) == 1 else torch.empty(sum(map(len, pieces)), dtype=torch.uint8, device="cpu")
 
 
 def _messages(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """The bytes of all tensors, as the pieces that each message consists of."""
+    """Yields the byte tensors that make up each message. Large tensors are split, and small ones are batched."""
     small: list[torch.Tensor] = []
     for tensor in tensors:
         if not tensor.numel():
@@ -176,6 +178,6 @@ def _messages(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def _together(messages: Iterator[list[torch.Tensor]]) -> Iterator[list[list[torch.Tensor]]]:
-    """Groups of messages that are under way at the same time."""
+    """Yields groups of messages that are in flight at the same time."""
     while group := list(itertools.islice(messages, MESSAGES_TOGETHER)):
         yield group

@@ -1,4 +1,4 @@
-"""Modes of torch that leave out random fills, and notice where the missing values go or are read."""
+"""Torch modes that skip random initialization, and track where the uninitialized values propagate or are read."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ FILLS = (torch.ops.aten.uniform_.default, torch.ops.aten.normal_.default)
 
 
 class ValueNeeded(BaseException):
-    """The function decides by a value that is missing. No handler of the function's own catches this."""
+    """Raised when code reads an uninitialized value. As a BaseException, it bypasses ``except Exception``."""
 
 
 class MissingValues(TorchDispatchMode):  # type: ignore[misc] # torch has no type for it
-    """Leaves out random fills, and follows where the missing values go."""
+    """A dispatch mode that skips ``uniform_`` and ``normal_``, and tracks the storages left with invalid values."""
 
     def __init__(self) -> None:
         super().__init__()
         self._storages: dict[int, StorageWeakRef] = {}
 
     def are_only_in(self, tensors: Iterable[torch.Tensor]) -> bool:
-        """Whether all memory with missing values belongs to these tensors, or is free again."""
+        """Returns whether every storage with invalid values belongs to ``tensors`` or has been freed."""
         known = {_storage(tensor)._cdata for tensor in tensors}
         return all(key in known or storage.expired() for key, storage in self._storages.items())
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called for each operation on tensors."""
+        """Skips a random fill, or runs the operator and marks outputs that depend on random values as invalid."""
         kwargs = kwargs or {}
         if func in FILLS:
             self._add(args[:1])
             return args[0]
         given = tensors_in((args, kwargs))
-        # Other random operations run, but the generator is not where it was in the other ranks.
+        # Other random operations run, but the skipped fills leave the RNG state different from other ranks'.
         wrong = torch.Tag.nondeterministic_seeded in func.tags or any(map(self.has, given))
         if wrong and torch.Tag.data_dependent_output in func.tags:
             raise ValueNeeded(f"{func} needs a random value")
@@ -48,7 +48,7 @@ class MissingValues(TorchDispatchMode):  # type: ignore[misc] # torch has no typ
         return result
 
     def has(self, tensor: torch.Tensor) -> bool:
-        """Whether values of this tensor may be missing."""
+        """Returns whether ``tensor`` may contain invalid values because of a skipped initialization."""
         found = self._storages.get(_storage(tensor)._cdata)
         return found is not None and not found.expired()
 
@@ -59,7 +59,7 @@ class MissingValues(TorchDispatchMode):  # type: ignore[misc] # torch has no typ
 
 
 class ReadsOfMemory(TorchFunctionMode):  # type: ignore[misc] # torch has no type for it
-    """Notices functions that read the memory of a tensor without an operation of torch."""
+    """A function mode that detects reads of uninitialized tensors that bypass the dispatcher, such as ``tolist``."""
 
     NAMES = frozenset({"tolist", "numpy", "__array__", "__reduce_ex__", "data_ptr", "__dlpack__"})
 
@@ -68,7 +68,7 @@ class ReadsOfMemory(TorchFunctionMode):  # type: ignore[misc] # torch has no typ
         self._missing = missing
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Called for each function of torch."""
+        """Calls ``func``, or raises `ValueNeeded` if it would read an uninitialized tensor's memory directly."""
         name = getattr(func, "__name__", "")
         if name in self.NAMES and any(map(self._missing.has, tensors_in(args))):
             raise ValueNeeded(f"{name} reads a random value")

@@ -1,8 +1,8 @@
-"""Ranks that a launcher below a worker has started: ``accelerate launch``, a nested torchrun, or ``mp.spawn``.
+"""Supports *launched ranks*, which a worker starts through ``accelerate launch``, a nested torchrun or ``mp.spawn``.
 
-A process becomes such a rank when its first training begins, so a loader's worker or a server never does. It opens the
-memory and the progress page of its worker through /proc, which the kernel allows only to the same user. Then it lists
-its own page in the worker's, where the agent and the keeper find it.
+A process registers as a launched rank when its first run starts, so DataLoader workers and servers never register. It
+opens the worker's shared memory and progress page through /proc, which the kernel allows only for the same user. It
+then lists its own progress page in the worker's page, where the agent and the fork server find it.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
 from seamark.protocol import legacy
 
 RLIMIT_LOCKS = 10
-"""This limit has the mark that all processes below a worker inherit (``_base/marks.py``)."""
+"""The resource limit that holds the mark which all descendants of a worker inherit (``_base/marks.py``)."""
 SETS = "launched ranks"
 RECORD = "record "
-"""With the number of a set and a space, it begins the name of the area that has the record of its run."""
+"""The name prefix of shared memory areas that hold run records. The rank set's number and a space follow it."""
 TOKEN_KEY = "seamark/launched ranks"
 TEMPORARY_SCRIPT = re.compile(r"_?te?mp(_|(?=\w{8}\.))\w{8,}\.py")
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
@@ -46,7 +46,7 @@ IN_TURN = "a fault starts the whole command again, with its earlier trainings: s
 
 
 class Worker(NamedTuple):
-    """The worker above this process, or this process itself. The numbers are those of its descriptors."""
+    """The worker that is this process or its ancestor. ``page`` and ``memory`` are file descriptors in the worker."""
 
     pid: int
     page: int
@@ -55,27 +55,30 @@ class Worker(NamedTuple):
 
     @classmethod
     def read(cls) -> Worker | None:
-        """None outside of a job, and from the moment on at which this process or one above it has begun to train."""
+        """Reads the worker's description from the environment.
+
+        Returns None outside of a job, after this process has started to train, and in subprocesses started after that.
+        """
         with contextlib.suppress(KeyError, ValueError, TypeError):
             return cls(*map(int, os.environ[WORKER].split(":")))
         return None
 
     def is_this_rank(self) -> bool:
-        """Whether this process is a rank that Seamark has started, and no launcher that is one of its own ranks."""
+        """Whether Seamark started this process as a rank. False for a launcher that acts as one of its own ranks."""
         if self.pid != os.getpid() or PROGRESS_FD not in os.environ:
             return False
         with contextlib.suppress(OSError):
-            # A job of the wrapper may have grown, but then this process has used its page already.
+            # A seamark.Wrapper job may have grown from one rank, but then the progress page is already attached.
             return self.ranks_of_job > 1 or _place()[1] == 1 or _page_of(self).attached
         return True
 
 
 class _Process:
-    """What has become of this process.
+    """This process's registration as a launched rank.
 
     Attributes:
-        memory: the part of the job's memory for its set, once it is a rank.
-        refusal: why it is none, although it trains.
+        memory: the rank set's part of the job's shared memory, once this process has registered.
+        refusal: the reason why this process can't register, if any.
     """
 
     def __init__(self) -> None:
@@ -88,12 +91,12 @@ _process = _Process()
 
 
 def is_launched_rank() -> bool:
-    """Whether this process has become one."""
+    """Returns whether this process has registered as a launched rank."""
     return _process.number > 0
 
 
 def is_below_launcher() -> bool:
-    """Whether this process has become one, or may become one."""
+    """Returns whether this process is a launched rank, or may still register as one."""
     return is_launched_rank() or bool((worker := Worker.read()) and not worker.is_this_rank())
 
 
@@ -103,7 +106,7 @@ def own_rank() -> int:
 
 
 def rank_memory() -> HostMemory | None:
-    """The memory for the snapshots of this rank, also before it has begun to train; None if it gets none."""
+    """Returns the shared memory for this rank's snapshots, even before training starts, or None if it has none."""
     if is_launched_rank() or _process.refusal:
         return _process.memory
     if (worker := Worker.read()) is None or worker.is_this_rank():
@@ -113,7 +116,7 @@ def rank_memory() -> HostMemory | None:
 
 
 def job_memory() -> HostMemory | None:
-    """The memory that a worker and all processes below it share; None if this process can't reach it."""
+    """Returns the memory that a worker shares with its descendants, or None if this process can't access it."""
     with contextlib.suppress(OSError):
         worker = Worker.read()
         return HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)) if worker else host_memory()
@@ -135,7 +138,10 @@ def set_number() -> int:
 
 
 def count_start(kind: Sequence[object]) -> int:
-    """How many processes of this kind have started on this host since the job's last restart, with this one."""
+    """Counts this process, and returns how many of its ``kind`` have started on this host since the last restart.
+
+    Returns a random number if the job's shared memory is unavailable.
+    """
     key = zlib.crc32(ascii(kind).encode())
     if worker := Worker.read():
         with contextlib.suppress(OSError), _known_sets(worker) as known:
@@ -145,7 +151,7 @@ def count_start(kind: Sequence[object]) -> int:
 
 
 def has_launched_ranks() -> bool:
-    """Whether a training has begun in a process below this worker."""
+    """Returns whether a descendant of this worker has started a run."""
     if worker := Worker.read():
         with contextlib.suppress(OSError), _known_sets(worker) as known:
             return known[0].number > 0 or known[0].are_side_by_side
@@ -153,7 +159,11 @@ def has_launched_ranks() -> bool:
 
 
 def begin_training() -> str:
-    """Call it before a training uses the memory or the page. Returns why this process is no rank, or nothing."""
+    """Registers this process as a launched rank if a launcher started it.
+
+    Call it before a run uses the shared memory or the progress page. Returns the reason why this process can't be a
+    rank, or an empty string if it can.
+    """
     if worker := Worker.read():
         is_launched = not worker.is_this_rank()
         # Without the variable, the processes that this one starts can't become ranks.
@@ -181,7 +191,7 @@ def _join(worker: Worker) -> str:
         known[0], refusal = before.admit(token, os.getpid(), set(_ancestors()), command)
         listed = [other for other in page.launched if other.pid in before.pids]
         if known[0].are_side_by_side:
-            # Such a command ends its trainings as it likes, so the death of one is no fault of the job.
+            # A command with concurrent runs may kill them at will, so their exits are not job failures.
             page.launched = []
         if refusal or len(listed) >= progress.MOST_LAUNCHED:
             return refusal or TOO_MANY
@@ -207,7 +217,7 @@ def _join(worker: Worker) -> str:
 
 
 def _has_external_launcher(ranks: int) -> bool:
-    """Whether the ranks get their place from torchrun's environment variables, so that Seamark could start them."""
+    """Whether the ranks are configured by torchrun's environment variables, so that Seamark could start them."""
     multiprocessing = sys.modules.get("multiprocessing")
     return os.environ.get("WORLD_SIZE") == str(ranks) and not (multiprocessing and multiprocessing.parent_process())
 
@@ -217,19 +227,19 @@ def _forget() -> None:
 
 
 def program_of(argv: Sequence[str]) -> str:
-    """The name of a command's script. A temporary script counts as the program that has written it, as YOLO does."""
+    """Returns a command's script name. For a temporary script, such as YOLO generates, returns the parent program."""
     is_temporary = any(TEMPORARY_SCRIPT.fullmatch(os.path.basename(word)) for word in argv)
     return (is_temporary and os.environ.get(PARENT_PROGRAM)) or os.path.basename(argv[0])
 
 
 def checksum_of(argv: Sequence[str]) -> int:
-    """Tells a training's command from others. It is the same for all ranks, and in any directory."""
+    """Returns a checksum that identifies a run's command line, independent of the rank and the script's directory."""
     words = [program_of(argv), *(word for word in argv[1:] if not word.startswith("--local"))]
     return zlib.crc32(ascii(words).encode())
 
 
 def _place() -> tuple[int, int]:
-    """The rank and the number of ranks. The variables count only until there is a process group."""
+    """Returns (rank, world size) of the default process group, or (``RANK``, 1) if there is no group yet."""
     if (dist := _distributed()) is not None:
         return dist.get_rank(), dist.get_world_size()
     return _rank_in_variable(), 1
@@ -240,7 +250,7 @@ def _rank_in_variable() -> int:
 
 
 def _token() -> str:
-    """A text that only the ranks of this process's group have. It waits for no other rank."""
+    """Returns a unique id that all ranks of the default process group share, without waiting for other ranks."""
     if _place()[1] == 1:
         return f"process {os.getpid()}"
     from seamark._torch.group import default_store
@@ -249,7 +259,7 @@ def _token() -> str:
 
 
 def _distributed() -> Any:
-    """torch.distributed, if it has a process group."""
+    """Returns the ``torch.distributed`` module if it is imported and initialized, and otherwise None."""
     dist: Any = sys.modules.get("torch.distributed")
     return dist if hasattr(dist, "is_initialized") and dist.is_initialized() else None
 
@@ -270,7 +280,7 @@ def _is_alive(pid: int) -> bool:
 
 @contextlib.contextmanager
 def _known_sets(worker: Worker) -> Iterator[list[RankSets]]:
-    """No other process reads them during the block, after which the list's item is written back."""
+    """Locks the host's `RankSets` and yields it in a one-item list. The item is written back on exit."""
     area = HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)).area(SETS)
     with area.held():
         read = msgspec.msgpack.decode(header, type=RankSets) if (header := area.read_header()) else RankSets()
@@ -287,7 +297,7 @@ def _memory_of_set(worker: Worker, number: int) -> HostMemory:
 
 def _page_of(worker: Worker) -> ProgressPage:
     page = ProgressPage(_open(worker.pid, worker.page, progress.MEMFD_NAME), is_writable=True)
-    # The variable may have been copied from elsewhere, or the worker's number may belong to another process by now.
+    # The variable may have been copied from elsewhere, or the worker's pid may belong to another process by now.
     if (who := page.identity) is None or (who.mark and who.mark != resource.getrlimit(RLIMIT_LOCKS)[0]):
         raise OSError(f"process {worker.pid} is not its worker")
     return page

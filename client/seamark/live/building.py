@@ -1,8 +1,8 @@
-"""Builds the objects of a training for a rank that then loads their state.
+"""Builds a run's objects without random initialization, for a rank that is about to load their state.
 
-Drawing random weights that are replaced at once can take longer than all the rest of a restart. So they are left out,
-and the memory of these tensors is not written. Everything that is computed from them has wrong values, too. If such
-values are anywhere but in the state that is loaded, the objects are built again, with all weights.
+Initializing weights that are overwritten immediately can take longer than the rest of a restart, so their memory is
+left uninitialized. Anything computed from these weights is invalid too. If invalid values end up outside the state that
+will be loaded, the objects are rebuilt with normal initialization.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ log = logging.getLogger("seamark.live")
 
 
 def build_to_load(build: Callable[[], Mapping[str, Any]]) -> TrainingState:
-    """The state that ``build`` returns. Its values are arbitrary until they are loaded."""
+    """Calls ``build``, skipping random initialization if possible. The result is invalid until a state is loaded."""
     missing = MissingValues()
     try:
         with missing, ReadsOfMemory(missing):

@@ -1,4 +1,7 @@
-"""``python -m seamark.verifying DIRECTORY SCRIPT ARGUMENTS``: runs a script or a command with the probe in it."""
+"""Runs a script or command with the instrumentation of ``seamark verify``.
+
+Usage: ``python -m seamark.verifying DIRECTORY SCRIPT ARGUMENTS``.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
     at_end = install(files)
     sys.argv = [script, *arguments]
     if auto_resume.is_on():
-        # Otherwise the name of its directory would come from this module's arguments, and differ from run to run.
+        # Otherwise the state directory would be named after this module's arguments, which differ between runs.
         hooks.begin_script(sys.argv)
-    # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.
+    # The script stays ``__main__`` after it ends, as in plain Python: pickles may refer to its classes.
     module = sys.modules["__main__"] = ModuleType("__main__")
     try:
         if plan.module:

@@ -7,7 +7,7 @@
     checks     seamark doctor, and the checks that seamark up shares with it
 
 A package may import those below it, but ``run`` and ``show`` never import each other. ``control`` has cancel, fail,
-drain, undrain and forget, and ``keys`` has seamark keys. Several commands share ``options``,
-``rank_logs``, which follows the logs of all hosts, and ``records``, which reads the database if no coordinator
-answers.
+drain, undrain and forget, ``keys`` has seamark keys, and ``checkpoints`` has seamark checkpoints. Several commands
+share ``options``, ``rank_logs`` (follows the logs of all hosts), ``job_history`` (stores the history of a run's jobs)
+and ``records`` (reads the database if no coordinator answers).
 """

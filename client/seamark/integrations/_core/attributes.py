@@ -1,10 +1,11 @@
-"""The attributes of a trainer and its callbacks, most of which have no ``state_dict``.
+"""Saves and restores the attributes of a trainer and its callbacks, most of which have no ``state_dict``.
 
-One rule covers counters, histories, sums of metrics and averages of weights: an attribute that consists of builtins
-and tensors is saved once it differs from what it was at the begin of the training. What has stayed as it was is left
-to the new process, which may have another file descriptor there, or another start time. The changes inside other
-objects are found as those of a script's variables. If such an attribute is replaced, the terminal names it when the
-training continues.
+One rule covers counters, histories, accumulated metrics and weight averages: an attribute made of builtins and tensors
+is saved once it differs from its value at the start of the run. Tensors always count as changed. Unchanged attributes
+keep the value that the new process gives them, which may be a different file descriptor or start time.
+
+Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. If an opaque
+attribute is replaced, a warning names it on resume.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
 MOST_VALUES = 10_000
-"""An attribute with more values takes too long in each step. A hundred numbers in a list count as one."""
+"""The max values per attribute; more take too long to encode in each step. 100 scalars in a list count as one."""
 SCALARS = {type(None), bool, int, float, str, bytes}
 SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
@@ -53,14 +54,14 @@ class Holder(NamedTuple):
 
 
 class AttributeState:
-    """The attributes of some objects, and of the objects of the script's own classes that these have.
+    """Provides a ``state_dict`` for the attributes of objects, recursing into instances of user-defined classes.
 
     Args:
-        holders: by name.
-        tracked: the objects that are saved in any case.
+        holders: the objects whose attributes are saved, by name.
+        tracked: the objects that are already saved elsewhere.
 
     Attributes:
-        objects: the further models, optimizers and schedules among the attributes, by name.
+        objects: the additional models, optimizers and LR schedulers found among the attributes, by name.
     """
 
     def __init__(self, holders: Mapping[str, Holder], tracked: Iterable[Any]) -> None:
@@ -77,11 +78,11 @@ class AttributeState:
 
     @property
     def holders(self) -> list[Any]:
-        """All objects whose attributes it has."""
+        """All objects whose attributes are tracked, including nested objects."""
         return [holder.thing for holder in self._holders.values()]
 
     def hand_over(self, is_taken: Callable[[Any], bool]) -> dict[str, Any]:
-        """Returns attributes that it can't look into, by their paths. The caller keeps the changes inside them."""
+        """Returns the opaque attributes that ``is_taken`` accepts, by path. The caller must save their contents."""
         self._handed_over = {
             path: first.thing
             for path, first in self._first.items()
@@ -96,7 +97,7 @@ class AttributeState:
             if path in self._handed_over and self._handed_over[path] is value:
                 continue
             first = self._first.get(path)
-            # A large object is not gone through again in each step.
+            # Avoid traversing a large object again in each step.
             now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value)
             if not now.is_opaque:
                 if is_wanted or now.has_tensors or first is None or first.has_tensors or now.value != first.value:
@@ -106,7 +107,7 @@ class AttributeState:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes them over. Containers and tensors are changed in place, because others may refer to them."""
+        """Restores the attributes. Containers and tensors are updated in place, since they may be aliased."""
         self._lost = list(state[LOST])
         # A hook that runs again may have changed an attribute which had its first value when the state was saved.
         firsts = ((path, self._first.get(path), value) for path, _, value in self._attributes())
@@ -124,7 +125,7 @@ class AttributeState:
 
     @never_compiled
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
-        """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
+        """Implements ``script_handlers.FlagWatcher``: scalars that a signal handler sets count as initial values."""
         before = {path: value for path, _, value in self._attributes()}
 
         @never_compiled
@@ -137,7 +138,7 @@ class AttributeState:
         return after
 
     def name_losses(self) -> None:
-        """Tells the user what the loaded state does not have."""
+        """Warns about changed attributes that the loaded state could not restore."""
         if self._lost:
             tell_user(
                 f"the run resumes, but these attributes are reset to their initial values: {some(self._lost, ', ')}. "
@@ -156,7 +157,7 @@ class AttributeState:
                 self._add(f"{owner}.{name}", Holder(value))
 
     def _is_new(self, thing: Any) -> bool:
-        """Notes an object. Returns whether it has a state that no earlier one had, as a wrapper has not."""
+        """Marks an object as seen, and returns whether it adds state. A wrapper around a known object adds none."""
         thing = unprepared(thing)
         parts = [*thing.parameters(), *all_buffers(thing)] if isinstance(thing, nn.Module) else [thing]
         new = set(map(id, parts)) - self._seen
@@ -176,7 +177,7 @@ def _is_of_scripts_class(value: object) -> bool:
 
 
 class _Reading(NamedTuple):
-    """An attribute at one moment. For an opaque one, ``value`` only tells whether it was replaced or has grown."""
+    """An attribute's encoded value at one time. If it is opaque, ``value`` holds only its id and length."""
 
     thing: Any
     value: Any
@@ -200,7 +201,7 @@ def _opaque(thing: Any) -> _Reading:
 
 
 class _Opaque(Exception):
-    """A value has other objects in it, or is too large."""
+    """Raised when a value can't be encoded, because it contains unsupported types or is too large."""
 
 
 class _Encoder:
@@ -243,7 +244,7 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 
 def decoded(saved: Any, present: Any = None) -> Any:
-    """The value that was encoded. If ``present`` is of the same kind, it is filled and returned."""
+    """Decodes a saved attribute. A compatible container, tensor or RNG in ``present`` is updated in place."""
     if type(saved) in SCALARS:
         return saved
     kind, content, detail = saved
@@ -280,7 +281,7 @@ def decoded(saved: Any, present: Any = None) -> Any:
 def _sequence(kind: Any, content: list[Any], maxlen: int | None, present: Any) -> Any:
     is_alike = type(present) is kind
     before = list(present) if is_alike and kind is not set and len(present) == len(content) else []
-    # [0.0] * 3 has one object three times, and so may a list of tensors.
+    # Items may alias each other, as in [tensor] * 3, and then can't be restored in place.
     before = before if len(set(map(id, before))) == len(content) else [None] * len(content)
     items = list(map(decoded, content, before))
     if not is_alike or kind is tuple:

@@ -1,7 +1,7 @@
-"""``--auto-resume`` in a Python program below a worker. Whether that becomes a rank is not known when it starts.
+"""Enables ``--auto-resume`` in the Python subprocesses of a worker.
 
-So it gets the hooks that a worker has, which do nothing until a training begins (``_worker/launched.py``). This module
-imports no torch.
+At startup it is unknown whether a subprocess will become a rank. So each gets the same hooks as a worker, which do
+nothing until a run starts (``_worker/launched.py``). This module does not import torch.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from seamark.integrations._core.seeding import seed_as_at_first
 from seamark.integrations.own_loops import hooks
 
 RUN_AS_MAIN = "_run_module_as_main"
-"""Python itself calls this function of ``runpy``, for ``-m`` and for a script that is a directory or an archive."""
+"""The ``runpy`` function that the interpreter calls for ``-m``, and for a script that is a directory or an archive."""
 
 
 def install() -> None:
-    """Call it while Python starts."""
+    """Installs the ``--auto-resume`` hooks in this process. Call it during interpreter startup."""
     if os.environ.get("OMP_NUM_THREADS") == os.environ.get(CHOSEN_THREADS, ""):
-        # That number is for a worker that is alone on its host. A launcher chooses its own if the variable is missing.
+        # Seamark's thread count assumes one rank per host. Unset it, so that the launcher chooses its own.
         del os.environ["OMP_NUM_THREADS"]
     if sys.argv[0] not in ("", "-", "-c", "-m") and not os.path.exists(sys.argv[0]):
         return
@@ -54,16 +54,16 @@ def _begin_spawned(data: dict[str, Any]) -> None:
 
 
 def _seed(name: str) -> None:
-    """Each process gets another seed, as without Seamark, and the same one after a fault."""
+    """Sets an RNG seed that differs between processes, as without Seamark, but stays the same across restarts."""
     kind = (name, *map(os.environ.get, ("RANK", "LOCAL_RANK", "NODE_RANK")), launched.program_of(sys.argv))
     seed_as_at_first((*kind, launched.count_start(kind)))
 
 
 def _around_main(script: str | None) -> None:
-    """Runs the script, or with None the module of ``-m``, as a worker would.
+    """Makes the interpreter run ``script``, or the ``-m`` module if it is None, with a worker's hooks.
 
-    Python compiles a script in C, where its loops would get no hooks. But if the script's path has an importer, as that
-    of an archive has, Python leaves it to ``runpy``.
+    Python normally compiles a script in C, where its loops can't be instrumented. But it delegates to ``runpy`` if the
+    script's path has an importer, as a zip archive does. So this function registers a dummy importer for that path.
     """
     undo = contextlib.ExitStack()
 

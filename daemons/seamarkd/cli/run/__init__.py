@@ -1,4 +1,4 @@
-"""``seamark run``: ``command`` makes a job of the command line, and ``follower`` submits it and follows it to its end.
+"""``seamark run``: ``command`` builds a job from the command line, and ``follower`` submits and monitors it.
 
 The command line is read by ``options``, ``torchrun_options``, ``runtime_file``, ``launchers``, ``workers`` (their
 number and environment) and ``unfinished_run`` (the run to resume). ``job_cluster`` and ``joined_follower`` join the

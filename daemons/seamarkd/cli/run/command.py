@@ -1,4 +1,4 @@
-"""``seamark run``: makes a job of the command line. ``follower.py`` submits and follows it."""
+"""``seamark run``: builds a job from the command line. ``follower.py`` submits and monitors it."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ def run(
     if separate:
         variables[SEPARATE_STDERR] = "1"
     if not quiet and sys.stdout is not None and sys.stdout.isatty():
-        # As under torchrun, a person sees also a text that the script has neither ended with a newline nor flushed.
+        # As under torchrun, show output even if the script has neither ended the line nor flushed it.
         variables.setdefault("PYTHONUNBUFFERED", "1")
     spec = JobSpec(
         name=job,
@@ -323,7 +323,7 @@ def run(
 
 
 def default_name(stem: str, last_run: str, *, continues: bool, has_copies: bool) -> str:
-    """The name of a job without ``--name``. Copies of the database are found by it, so with them it never changes."""
+    """Returns a job's default name. With ``--books`` it has no random suffix, as database copies are found by name."""
     if has_copies:
         return stem
     return last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}"

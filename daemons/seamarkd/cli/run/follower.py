@@ -63,13 +63,13 @@ PRINT_INTERVAL = 10.0
 ANSWER_TIMEOUT = 10.0
 LAST_REQUEST_TIMEOUT = 0.5
 SUBMIT_TIMEOUT = 60.0
-"""Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
+"""The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
 LOG_TAIL = "last lines of the failed rank's log:"
 PIDS_SHOWN = 64
 LONGEST_COMMAND = 1_000
 MAY_BE_SECRET = re.compile(r"--env\b|(token|key|secret|password)[ =]", re.IGNORECASE)
 MAX_ARGUMENTS_0_1_0 = 10_000
-"""A coordinator of release 0.1.0 drops a job with more arguments, without an answer."""
+"""The max number of arguments that a 0.1.0 coordinator accepts. It drops a job with more, without replying."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "CANCELLED": INTERRUPTED}
 
@@ -77,11 +77,11 @@ RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "C
 class Follower:
     """Follows one job to its end, and prints its warnings, failures, recoveries and result.
 
-    A terminal also has a live line with the progress. It ends when a rank prints there, because each would
-    overwrite the other.
+    On a terminal it also shows a live progress line. That line is removed once a rank prints to the terminal, because
+    the two would overwrite each other.
 
     Args:
-        coordinator: the connection to it.
+        coordinator: the connection to the coordinator.
         job: the job's name.
         output: prints what the ranks write; None if that is not wanted.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
@@ -116,7 +116,7 @@ class Follower:
         self._continue_hint = ""
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
         self._pids: dict[str, int] = {}
-        """By member: the last pid that was printed."""
+        """The last pid that was printed for each member."""
         self._warnings: set[str] = set()
         self._generation: int | None = None
         self._restart_line = ""
@@ -124,22 +124,22 @@ class Follower:
         self._notice = ""
         self._notes: set[str] = set()
         self._signal_fd = -1
-        """Readable when a signal has arrived."""
+        """A file descriptor that becomes readable when a signal arrives."""
         self._printed = ""
         self._printed_at = 0.0
         self.on_status: Callable[[JobStatus], None] = lambda _: None
 
     @property
     def was_terminated(self) -> bool:
-        """Whether this command has got SIGTERM."""
+        """Whether this command has received SIGTERM."""
         return self._signals.terminated
 
     def run(self, spec: JobSpec, resume: Resume, copies: str, continue_options: str, host: str = "") -> int:
         """Submits the job and follows it; returns the command's exit code.
 
-        ``copies`` is the directory for copies of the job's records. With ``continue_options``, the same command
-        continues with the shards that this run leaves. With ``host``, the job may have been submitted by the same
-        command on another host.
+        ``copies`` is the directory for copies of the job's records. ``continue_options`` are the options that the user
+        must add to resume unfinished shards, and are printed as a hint. ``host`` identifies this host if several hosts
+        run the same command, in which case another host may already have submitted the job.
         """
         self._signals.save_timeout = save_timeout(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
@@ -185,7 +185,7 @@ class Follower:
 
     def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
         previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
-        # A signal ends the wait for messages. Polling for signals would take processor time from the training.
+        # A signal ends the wait for messages. Polling for signals would take CPU time from training.
         self._signal_fd, signals = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
@@ -301,7 +301,7 @@ class Follower:
             self._print(of_job(status, line))
 
     def _show_restart(self, status: JobStatus) -> None:
-        """Says why all workers were restarted, unless a line that stays on the screen has said it."""
+        """Prints why all workers were restarted, unless an earlier permanent line already gave the reason."""
         before, self._generation = self._generation, status.generation
         if before is not None and status.generation > before and status.restarted_because not in self._restart_line:
             self._print(of_job(status, status.restarted_because))
@@ -309,7 +309,7 @@ class Follower:
             self._restart_line = ""
 
     def _show_warnings(self, status: JobStatus) -> None:
-        """Each is printed when it begins. The ranks have a note of their own if they lack memory."""
+        """Prints each warning when it first applies. Lack of snapshot memory is omitted, as the ranks report it."""
         present = warnings(replace(status, protection=None))
         for key in present.keys() - self._warnings:
             self._print(styled((f"warning: {present[key]}", "yellow")))
@@ -393,19 +393,25 @@ class Follower:
 
 
 def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[str]:
-    """The last lines of an ended job, on its steps. ``command`` has submitted it; empty if that is not shown."""
+    """Returns the closing lines that say which steps an ended job has saved, and how to resume it.
+
+    ``command`` is the command line to show in the resume hint, or an empty string to omit it.
+    """
     if status.saved == NOTHING_KNOWN:
         may_train = status.step > 0 or status.tracked or terminated
         return [status.saved] if may_train and status.state != "SUCCEEDED" and not status.datasets else []
     lines = status.saved.splitlines()
     if status.datasets:
-        # A job with shards has said above how it goes on, which may need further options.
+        # A job with shards has already printed its own resume hint, which may include extra options.
         return [line for line in lines if not line.startswith(GOES_ON)]
     return [f"{line}: {command}" if command and line.startswith(GOES_ON) else line for line in lines]
 
 
 def command_line(argv: list[str]) -> str:
-    """This command for a shell; empty if it is long or may have a secret, because the terminal is often a log."""
+    """Returns ``argv`` as a shell-quoted command line.
+
+    Returns an empty string if the command is too long, or if it may contain a secret, since the output is often logged.
+    """
     program = os.path.basename(argv[0])
     text = shlex.join(["seamark" if program.endswith(".py") else program, *argv[1:]])
     return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
@@ -418,6 +424,6 @@ def _live_line(console: Console) -> Live:
 
 
 def without_coordinator(status: JobStatus) -> JobStatus:
-    """The last known status, and that there is no newer one."""
+    """Returns the last known status, changed to say that the coordinator is not responding."""
     ranks = "; the running ranks continue without it" if status.alive else ""
     return replace(status, sentence=f"the coordinator does not answer{ranks}")

@@ -43,18 +43,18 @@ from seamarkd.runtime import key_authentication
 from seamarkd.standalone import JobHost
 
 SHORTEST_PAUSE, LONGEST_PAUSE, QUIET_FOR = 0.1, 1.0, 3.0
-"""Seconds between two attempts to reach the master, and until the terminal says that this host is waiting."""
+"""The min and max seconds between attempts to reach the master, and the seconds before a waiting message is printed."""
 
 
 class Master(NamedTuple):
-    """One start of the master's daemons, and the name of its job."""
+    """Identifies one incarnation of the master's daemons, and the job that they run."""
 
     incarnation: str
     job: str
 
 
 class JobCluster:
-    """This command's part in a job on several hosts."""
+    """Performs this host's rendezvous for a multi-host job, in which it either becomes the master or joins it."""
 
     def __init__(self, rendezvous: Rendezvous, secret: str) -> None:
         self._rendezvous = rendezvous
@@ -65,11 +65,11 @@ class JobCluster:
         self._node = self._claim_name()
 
     def meet(self) -> JobHost | Master:
-        """Returns this host's description if it is the master. Otherwise waits for the master, and returns that.
+        """Returns a `JobHost` if this host is the master. Otherwise waits for the master and returns a `Master`.
 
         Raises:
-            CommandError: the master has not appeared in time, or this command has got SIGTERM.
-            SettingsError: the master has another secret.
+            CommandError: the master has not appeared in time, or this command received SIGTERM.
+            SettingsError: the master uses a different secret.
         """
         self._note_sigterm()
         began, said, limit = time.monotonic(), "", self._rendezvous.join_timeout
@@ -163,7 +163,7 @@ class JobCluster:
 
     def _as_master(self) -> JobHost:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
-        # The agents of a previous master knock until they notice this one. That is no reason for a warning.
+        # The agents of a previous master fail to authenticate until they notice the new one. Don't warn about that.
         key_authentication.log.setLevel(logging.ERROR)
         master, address = self._rendezvous.master, self._own_address()
         # The name of a pod resolves only after its start, and at first perhaps to the pod before it.

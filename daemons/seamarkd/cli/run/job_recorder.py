@@ -1,4 +1,4 @@
-"""Keeps the file of a job in ``job_history`` up to date. A failure of that never disturbs the job."""
+"""Keeps a job's ``job_history`` file up to date. Errors in recording never affect the job."""
 
 from __future__ import annotations
 
@@ -23,18 +23,21 @@ from seamarkd.views.accounts import Accounts
 from seamarkd.views.failures import dates_of
 
 EVERY, AFTER_A_CHANGE, AT_EXIT = 60.0, 3.0, 8.0
-"""Seconds between two updates, from a restart until its cost is known, and that the last update may take."""
+"""In seconds: the update interval, the delay until a restart's cost is known, and the timeout of the final update."""
 FAILURES = (OSError, CommandError, RefusedError, StateError)
 
 
 class JobRecorder:
-    """Around the following of a job. If several hosts have the same command, the one that has submitted it writes."""
+    """A context manager that records a job's history on a background thread while a `Follower` monitors the job.
+
+    If several hosts run the same command, only the host that submitted the job writes the history.
+    """
 
     def __init__(self, spec: JobSpec, connect: Callable[[], DaemonClient], follower: Follower) -> None:
         self._spec, self._connect, self._follower, self._began = spec, connect, follower, time.time()
         self._submission = follower.submission
         given = spec.checkpoint_dir or spec.env.get(CHECKPOINT_DIR, "")
-        # Without the flag, the directory is the script's own.
+        # Without --auto-resume, a local checkpoint directory belongs to the script.
         self._location = given if AUTO_RESUME in spec.env or is_url(given) else ""
         self._changed, self._has_ended = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._record, name="seamark-history", daemon=True)

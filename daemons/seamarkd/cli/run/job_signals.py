@@ -1,6 +1,6 @@
-"""What signals to ``seamark run`` do to its job: Ctrl-C and SIGTERM stop it, SIGUSR1 and SIGUSR2 go to its ranks.
+"""Handles signals to ``seamark run``: Ctrl-C and SIGTERM stop the job, SIGUSR1 and SIGUSR2 are forwarded to its ranks.
 
-Plain rules without sockets and clocks: ``follower.py`` sends the requests that they return.
+This module uses no sockets or clocks. It returns requests, which ``follower.py`` sends.
 """
 
 from __future__ import annotations
@@ -21,16 +21,19 @@ REPEAT_AFTER = 2.0
 """Seconds until a request is repeated if the coordinator has not done it."""
 SECOND_CTRL_C_WITHIN = 5.0
 SAME_CTRL_C_WITHIN = 0.1
-"""Seconds. timeout(1) and other wrappers deliver one SIGINT twice, which must not skip the last save."""
+"""Seconds within which a repeated SIGINT counts as a duplicate.
+
+timeout(1) and other wrappers deliver one SIGINT twice, which must not skip the emergency checkpoint.
+"""
 SHORTEST_GRACE = 0.1
-"""Seconds for ``--shutdown-timeout 0``, because 0 stands for the default in the message."""
+"""The min grace period in seconds. ``--shutdown-timeout 0`` uses it, because 0 in `StopJob` selects the default."""
 MAX_IGNORED = 3
-"""If so many requests get no answer while others do, the agent is too old to know them."""
+"""The number of unanswered signal requests, while other replies arrive, after which an agent is assumed too old."""
 SIGTERM = "seamark run was told to end (SIGTERM)"
 CTRL_C = "Ctrl-C"
 
 Request = Callable[[int], Message]
-"""Makes the request with this number."""
+"""A function that builds a request message from a request number."""
 
 
 class PendingSignal(Struct):
@@ -45,7 +48,7 @@ class PendingSignal(Struct):
 class JobSignals:
     """The signals that one ``seamark run`` has received. On a terminal, only a second Ctrl-C stops the job.
 
-    One more Ctrl-C skips the last save.
+    One more Ctrl-C skips the emergency checkpoint.
 
     ``grace``: seconds that the ranks have to end; None for the defaults.
     """
@@ -60,9 +63,9 @@ class JobSignals:
         self._interrupted_at: float | None = None
         self._no_save = self._no_save_asked = False
         self.save_timeout = save_timeout(os.environ)
-        """The job's time to save. It is only printed: the coordinator reads it in the job's environment."""
+        """The save timeout in seconds, for display only. The coordinator reads it from the job's environment."""
         self.is_saving = False
-        """Whether the terminal says that Ctrl-C skips the wait for the last save."""
+        """Whether the job is waiting for its emergency checkpoint, in which case a single Ctrl-C skips the wait."""
         self.terminated = False
         """Whether SIGTERM was received."""
 
@@ -72,7 +75,7 @@ class JobSignals:
         return self._stop_asked_at is not None
 
     def received(self, now: float, signum: int) -> str:
-        """Takes a signal; returns a sentence to print at once, or an empty text."""
+        """Records a signal, and returns a message to print immediately or an empty string."""
         if signum == signal.SIGTERM:
             # Slurm, systemd and timeout(1) may send it twice: the second one does not extend the ranks' time.
             again, self.terminated = self.terminated, True
@@ -123,7 +126,7 @@ class JobSignals:
         return requests, notes
 
     def answered(self, answer: JobSignalled) -> str:
-        """Takes the answer to a signal; returns a sentence to print, or an empty text."""
+        """Handles the coordinator's reply to a forwarded signal. Returns a message to print or an empty string."""
         for name, pending in list(self._signals.items()):
             if pending.signal_id == answer.signal_id:
                 del self._signals[name]

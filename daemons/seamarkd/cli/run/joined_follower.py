@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class LeftJob(Exception):
-    """This host was preempted and has left the job, which goes on or waits for a replacement."""
+    """Raised when this host was preempted and has left the job, which continues or waits for a replacement."""
 
 
 class NewMaster(Exception):
@@ -36,15 +36,17 @@ class NameTaken(Exception):
 
 
 class JoinedFollower(Follower):
-    """A follower whose SIGTERM takes only its own host out of the job. Under srun, it stops the whole job."""
+    """The `Follower` of a non-master host. SIGTERM removes only this host, but under srun it stops the whole job."""
 
     def take_part(
         self, spec: JobSpec, home: Path, settings: AgentSettings, host: JobHost, find_master: Callable[[], str]
     ) -> int:
-        """Joins the job and returns its exit code. ``find_master`` returns the incarnation that answers now, if any.
+        """Joins the job and returns its exit code.
+
+        ``find_master`` returns the incarnation of the master that currently responds, or an empty string.
 
         Raises:
-            LeftJob, NewMaster, NameTaken: this host's part has ended before the job.
+            LeftJob, NewMaster, NameTaken: this host stopped participating before the job ended.
             UnreachableError: the master is lost, and was not replaced in time.
         """
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice

@@ -1,4 +1,4 @@
-"""``seamark run -- COMMAND``: what counts as a command that starts its own ranks, and which options don't fit one."""
+"""Detects commands that launch their own ranks (``seamark run -- COMMAND``), and rejects per-rank options for them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OPTIONS_FOR_RANKS = ("nproc_per_node", "gpu_binding", "cpu_binding", "independen
 
 
 def is_program(word: str) -> bool:
-    """Whether the first word names something that can be executed, and is no file of Python."""
+    """Returns whether ``word`` names an executable command rather than the path of a Python script."""
     if shutil.which(word) is None:
         return False
     if not Path(word).is_file():
@@ -25,12 +25,15 @@ def is_program(word: str) -> bool:
 
 
 def named_after(command: Sequence[str]) -> str:
-    """The word from which the job gets its name: the first script in the command, or else its program."""
+    """Returns the argument that the job is named after: the command's first script, or else its executable."""
     return next((word for word in command if word.endswith((".py", ".sh")) and os.path.isfile(word)), command[0])
 
 
 def refuse_options_for_ranks(program: str) -> None:
-    """Raises a click.UsageError for an option that describes the ranks. A PET_ variable is meant for the launcher."""
+    """Raises click.UsageError if the command line has a per-rank option.
+
+    PET_ environment variables are allowed, because they are meant for the launcher.
+    """
     context = click.get_current_context()
     for option in context.command.params:
         is_given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE

@@ -19,7 +19,7 @@ from typing import Any
 
 STDERR = 2
 MAX_QUEUED = 1_000
-"""Writes that wait for a slow reader; further ones are dropped."""
+"""The max number of writes that are queued for a slow reader. Further writes are dropped."""
 EXIT_TIMEOUT = 3.0
 """Seconds that the process waits for a slow reader before it exits."""
 
@@ -30,7 +30,7 @@ class NonBlockingFile(io.RawIOBase):
     def __init__(self, fd: int) -> None:
         super().__init__()
         self._fd = fd
-        # A signal handler may write in the middle of a write: this queue allows for that.
+        # A signal handler may write in the middle of a write: SimpleQueue.put is reentrant.
         self._queue: SimpleQueue[bytes | threading.Event] = SimpleQueue()
         threading.Thread(target=self._write, name="seamark-output", daemon=True).start()
 
@@ -79,7 +79,7 @@ def write_all(descriptor: int, text: bytes) -> None:
 
 
 def in_background() -> bool:
-    """Whether another command has the terminal, so that a live line would overwrite its output."""
+    """Whether this process is in the terminal's background, where a live line would overwrite other output."""
     try:
         return os.tcgetpgrp(STDERR) != os.getpgrp()
     except OSError:
@@ -87,7 +87,7 @@ def in_background() -> bool:
 
 
 def make_stderr_nonblocking() -> None:
-    """From now on, writing to stderr never raises an error and never waits."""
+    """Replaces ``sys.stderr`` with a stream whose writes never block or raise."""
     open_standard_files()
     encoding = getattr(sys.stderr, "encoding", None) or "utf-8"
     output = NonBlockingFile(STDERR)
@@ -102,7 +102,7 @@ def drain_stderr() -> None:
 
 
 def open_standard_files() -> None:
-    """Opens /dev/null in place of closed standard files. Otherwise a socket could get the number, and the output."""
+    """Opens /dev/null for each closed standard stream, so that no socket reuses its descriptor and gets its output."""
     for fd in range(STDERR + 1):
         try:
             os.fstat(fd)

@@ -23,12 +23,12 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 class NodeRange(click.ParamType[tuple[int, int]]):
-    """``MIN:MAX`` or one number, as torchrun writes it."""
+    """The click type of ``--nnodes``: ``MIN:MAX`` or a single number, as in torchrun."""
 
     name = "MIN:MAX"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, int]:
-        """Both numbers; raises click.BadParameter for anything else."""
+        """Parses the value into (min, max) nodes. Raises click.BadParameter for an invalid value."""
         if isinstance(value, tuple):
             return value
         low, _, high = str(value).partition(":")

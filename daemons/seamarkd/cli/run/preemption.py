@@ -1,4 +1,4 @@
-"""A preemption notice ends a standalone job as SIGTERM does, with the time that the notice leaves."""
+"""Stops a standalone job on a preemption notice, as on SIGTERM but with the notice's grace period."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ REPEAT_AFTER = 0.2
 
 
 def until_notice(follow: Callable[[], int], source: str, address: str, job: str, grace: float | None) -> int:
-    """Returns the exit code of ``follow``, or that for SIGTERM if a notice has ended the job.
+    """Calls ``follow``, and stops the job if a preemption notice arrives meanwhile.
+
+    Returns the exit code from ``follow``, or the exit code for SIGTERM if a notice ended the job.
 
     Args:
         follow: submits the job, and follows it to its end.
         source: the value of ``agent.preemption_notice``.
-        address: of the job's coordinator.
-        job: its name.
+        address: the address of the job's coordinator.
+        job: the job's name.
         grace: the value of ``--shutdown-timeout``.
     """
     noticed, ended = threading.Event(), threading.Event()

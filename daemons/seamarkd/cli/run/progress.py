@@ -14,11 +14,11 @@ from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_s
 from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
-"""The seconds that count up in the status of a waiting job, whose state stays the same."""
+"""Matches the elapsed time in a waiting job's status, which is ignored when statuses are compared."""
 SLOW = 30.0
 """Seconds after which a routine phase, such as the imports, is printed although nothing has failed."""
 MAX_REQUESTS = 5
-"""Requests for the cost of one restart. Some scripts never report it, and the answer can be large."""
+"""The max number of requests for one restart's cost. Some scripts never report it, and the reply can be large."""
 
 
 class Events:
@@ -60,7 +60,7 @@ class Recoveries:
         return self._last is not None and self._last.incidents > (self._reported or 0)
 
     def observe(self, status: JobStatus) -> None:
-        """Takes note of new restarts, and measures the time of a step between them."""
+        """Records new restarts, and measures the average step time between restarts."""
         last, self._last = self._last, status
         if last is None:
             self._reported = status.incidents
@@ -109,7 +109,7 @@ def activity(status: JobStatus) -> str:
 
 
 def of_job(status: JobStatus, text: str) -> Text:
-    """Puts the job's name before a text."""
+    """Prefixes ``text`` with the job's name."""
     return styled((f"{status.job}  ", "bold"), text)
 
 

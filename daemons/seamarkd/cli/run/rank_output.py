@@ -1,7 +1,7 @@
-"""Prints what the ranks write while ``seamark run`` follows their job, byte by byte as torchrun would.
+"""Prints the ranks' output while ``seamark run`` follows their job, byte for byte as torchrun would.
 
-Only a traceback that comes again is shortened, and that of a bad step is left out.
-A thread reads the logs. So a slow reader of the output delays neither the ranks nor the daemons.
+Repeated tracebacks are shortened, and ``BadStep`` tracebacks are omitted. A background thread reads the logs, so a slow
+consumer of the output delays neither the ranks nor the daemons.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from seamarkd.common.detectors import BAD_STEP
 from seamarkd.common.jobs import ENDED, LATE
 
 NOTE = re.compile(NOTE_IN_LOG.encode() + rb".*\n")
-"""The command prints each note once, whichever ranks have told it."""
+"""Matches a Seamark warning in a rank's log. It is filtered out, since ``seamark run`` prints it once for all ranks."""
 POLL = 0.1
 POLL_PER_LOG = 0.002
-"""Further seconds between two looks at the logs, for each of them."""
+"""Seconds added to the polling interval for each log file."""
 STALLED_AFTER = 10.0
-"""Seconds without any output after which the command ends without the rest of it."""
+"""Seconds without a successful write after which the exiting command drops the remaining output."""
 AFTER_SIGNAL = 3.0
-"""Seconds for the rest of the output if the command was told to end."""
+"""Seconds allowed for printing the remaining output after SIGINT or SIGTERM."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
 _RANK = rb"(?:\[rank\d+\]: )?"
 OF_THE_RANK = re.compile(rb'(?m)^%b(?:  File "[^"\n]*/site-packages/)?' % _RANK)
-"""What differs between equal tracebacks: torch's prefix, and where the host has the job's copy of Seamark."""
+"""Matches the parts of a traceback that vary by rank: torch's rank prefix, and the host's site-packages path."""
 TRACEBACK = re.compile(
     rb"%bTraceback \(most recent call last\):\n(?:%b .*\n)*(?:(?P<error>.*)\n|.*\Z)" % (_RANK, _RANK)
 )
-"""It has no ``error`` if the text ends within it."""
+"""Matches a Python traceback. The ``error`` group is None if the text ends partway through the traceback."""
 LONGEST_TRACEBACK = 100_000
 TRACEBACKS_KEPT = 100
 
@@ -52,11 +52,11 @@ class Tracebacks:
         self._errors: dict[bytes, str] = {}
 
     def has_shown(self, error: str) -> bool:
-        """Whether a traceback has ended with this line."""
+        """Returns whether a traceback that ends with the line ``error`` has been printed."""
         return bool(error) and error in [*self._errors.values()]
 
     def split(self, text: bytes) -> tuple[bytes, bytes]:
-        """What to print of a rank's text, and the beginning of a traceback at its end, which waits for its rest."""
+        """Splits a rank's output into the text to print now, and an incomplete trailing traceback to hold back."""
         parts, done, end = [], 0, len(text)
         for found in TRACEBACK.finditer(text) if b"Traceback" in text else ():
             if len(found[0]) > LONGEST_TRACEBACK:
@@ -64,7 +64,7 @@ class Tracebacks:
             if found["error"] is None:
                 end = found.start()
             elif BAD_STEP.encode() in found["error"]:
-                # This is how the ranks go back to a good state, which the job's own line says.
+                # BadStep only triggers a rollback, which the job's status line already reports.
                 parts.append(text[done : found.start()])
                 done = found.end()
             elif (calls := OF_THE_RANK.sub(b"", found[0])) in self._errors:
@@ -76,7 +76,7 @@ class Tracebacks:
 
 
 class Lines:
-    """Puts the texts of several ranks into one file or terminal, with their prefixes."""
+    """Interleaves the output of several ranks in one file or terminal, and adds their line prefixes."""
 
     def __init__(self) -> None:
         self._last = b"\n"
@@ -88,12 +88,12 @@ class Lines:
         return self._last != b"\n"
 
     def end(self) -> bool:
-        """Another writer needs a line of its own; returns whether it has to write a newline first."""
+        """Marks the current line as ended, and returns whether the caller must write a newline before its own text."""
         unfinished, self._last = self.unfinished, b"\n"
         return unfinished
 
     def add(self, rank: int, prefix: bytes, text: bytes) -> bytes:
-        """What to write for the next text of a rank. A line with a prefix has only the text of that rank."""
+        """Returns a rank's ``text`` with line prefixes added. A prefixed line never mixes output of several ranks."""
         before, self._writer = self._writer, (rank, prefix)
         newline = b"\n" if before != self._writer and (prefix or before[1]) and self.end() else b""
         last, self._last = self._last, text[-1:]
@@ -105,7 +105,7 @@ class RankOutput:
 
     Attributes:
         screen: the lines on stderr, where the command's own lines go, too.
-        tracebacks: those on the screen.
+        tracebacks: the tracebacks that were printed to ``screen``.
     """
 
     def __init__(self, logs: RankLogs, shown: ShownRanks) -> None:
@@ -114,7 +114,7 @@ class RankOutput:
         self.screen = Lines()
         self.tracebacks = Tracebacks()
         self._held: dict[tuple[int, int, str], bytes] = {}
-        """By stream, rank and prefix: an unfinished traceback. It is printed when a look at the log adds nothing."""
+        """Incomplete tracebacks by (stream, rank, prefix). Each is printed once a poll adds nothing to it."""
         self._lines = {STDERR: self.screen, STDOUT: self.screen if streams_are_joined() else Lines()}
         self._before_first: Callable[[], None] | None = None
         self._printed_at = 0.0
@@ -122,7 +122,7 @@ class RankOutput:
         self._thread = threading.Thread(target=self._print, name="seamark-rank-output", daemon=True)
 
     def prepare(self, *, ask_nodes: bool) -> None:
-        """Call it before the job is submitted: what the logs have now belongs to an earlier run."""
+        """Skips existing log content, which belongs to an earlier run. Call it before submitting the job."""
         self._logs.skip_existing(ask_nodes=ask_nodes)
 
     def begin(self, status: JobStatus, before_first: Callable[[], None]) -> None:
@@ -132,7 +132,7 @@ class RankOutput:
         self._thread.start()
 
     def finish(self, in_a_hurry: Callable[[], bool]) -> list[str]:
-        """Prints the rest, as long as a reader takes it. Returns why output may be missing."""
+        """Prints the remaining output, subject to a timeout. Returns the reasons why output may be missing."""
         if self._thread.ident is None:
             self._logs.close()
             return []
@@ -178,7 +178,7 @@ class RankOutput:
             self._before_first = None
             drain_stderr()
         text = lines.add(rank, os.fsencode(prefix), text)
-        # The reader of this stream may have ended, or its disk may be full. The other stream goes on.
+        # The reader of this stream may have ended, or its disk may be full. The other stream is unaffected.
         with suppress(OSError):
             while text:
                 # Small writes show that a slow reader still reads. They end with a line, because others write here too.

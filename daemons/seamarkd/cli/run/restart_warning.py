@@ -1,4 +1,4 @@
-"""Warns when a script is restarted that Seamark can't continue: it may begin again and overwrite its checkpoints."""
+"""Warns on the restart of a script that Seamark can't resume, which may start over and overwrite its checkpoints."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class RestartWarning:
         self._needed: bool | None = None
 
     def take(self, status: JobStatus) -> str:
-        """The warning if it is due now; otherwise an empty text."""
+        """Returns the restart warning if ``status`` makes it due, and otherwise an empty string."""
         # A failure counts as soon as the restart is decided, while the old processes are still being stopped.
         restarted = status.process_restarts > 0 or status.generation > 0
         if self._needed is None:

@@ -23,7 +23,7 @@ def read_runtime(file: Path) -> tuple[str, list[FailurePattern]]:
     """The RuntimeConfig in a file, as JSON, and its failure patterns.
 
     Raises:
-        SettingsError: with all mistakes.
+        SettingsError: the file is unreadable or invalid. The error lists all problems.
     """
     problems: list[str] = []
     try:

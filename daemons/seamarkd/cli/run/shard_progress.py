@@ -9,17 +9,17 @@ from seamark.protocol.messages import DatasetStatus
 
 SAMPLES = 64
 SAMPLE_INTERVAL = 1.0
-"""Seconds between two samples, at least. The rate covers the last minute, or more if shards take long."""
+"""The min seconds between samples. The rate is averaged over the last minute, or longer if shards are slow."""
 
 
 class ShardProgress:
-    """Measures the rate from the shards that are completed while the command watches."""
+    """Estimates shard throughput and the remaining time from the shards completed while this command runs."""
 
     def __init__(self) -> None:
         self._done_before: dict[str, int] = {}
-        """By data set: how many shards were done before this command watched."""
+        """The number of shards of each data set that were already done when this command first saw it."""
         self._samples: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
-        """Times, and how many shards were done then."""
+        """Pairs of a time and the number of shards completed by then, not counting ``_done_before``."""
 
     def text(self, now: float, datasets: Sequence[DatasetStatus]) -> str:
         """The progress at the time ``now``, in seconds; empty for a job without shards."""

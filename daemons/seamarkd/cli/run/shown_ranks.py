@@ -1,4 +1,4 @@
-"""Which output of the ranks is printed, by torchrun's ``--redirects``, ``--tee`` and ``--local-ranks-filter``."""
+"""Selects the rank output to print, following torchrun's ``--redirects``, ``--tee`` and ``--local-ranks-filter``."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from msgspec import Struct
 
 PREFIX = "[${role_name}${local_rank}]:"
 STDOUT, STDERR = 1, 2
-"""The descriptors, and also the bits for the streams in torchrun's options."""
+"""The file descriptors of stdout and stderr, which are also their bit flags in ``--tee`` and ``--redirects``."""
 ALL_RANKS = re.compile(r"[0-3]", re.ASCII)
 BY_RANK = re.compile(r"\d+:[0-3](,\d+:[0-3])*", re.ASCII)
 
 
 class Streams(Struct, frozen=True):
-    """The value of ``--tee`` or ``--redirects``: the bits of the streams for all local ranks, or for some of them."""
+    """The value of ``--tee`` or ``--redirects``: a bit mask of streams, for all local ranks or per local rank."""
 
     TYPE: ClassVar[click.ParamType[Streams]]
     of_all: int = 0
     by_rank: dict[int, int] = {}
 
     def includes(self, local_rank: int, stream: int) -> bool:
-        """Whether this stream of this rank is meant."""
+        """Returns whether the option selects ``stream`` of ``local_rank``."""
         return bool(self.by_rank.get(local_rank, self.of_all) & stream)
 
 
@@ -32,7 +32,7 @@ class _StreamsType(click.ParamType[Streams]):
     name = "STREAMS"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Streams:
-        """Raises click.BadParameter for what torchrun does not take either."""
+        """Parses torchrun's syntax for streams, such as ``3`` or ``0:3,1:2``, or raises click.BadParameter."""
         if isinstance(value, Streams):
             return value
         text = str(value)
@@ -48,12 +48,12 @@ Streams.TYPE = _StreamsType()
 
 
 class LocalRanks(click.ParamType[frozenset[int] | None]):
-    """Numbers with commas between them; None, for all ranks, if there are none."""
+    """The click type of ``--local-ranks-filter``: comma-separated ranks. An empty value gives None, for all ranks."""
 
     name = "RANK,..."
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> frozenset[int] | None:
-        """Raises click.BadParameter for anything else."""
+        """Parses comma-separated local ranks. Raises click.BadParameter for an invalid value."""
         if isinstance(value, frozenset):
             return value
         if not str(value).strip():
@@ -65,13 +65,13 @@ class LocalRanks(click.ParamType[frozenset[int] | None]):
 
 
 class ShownRanks(Struct, frozen=True):
-    """The streams that are printed, and what stands before each line.
+    """Decides which streams of which ranks are printed, and with which line prefix.
 
     Attributes:
         tee: the streams that are printed with a prefix.
         redirects: the streams that are not printed, unless ``tee`` has them.
         only: the local ranks of ``--local-ranks-filter``; None for all.
-        workers: the ranks on each node.
+        workers: the number of ranks per node.
     """
 
     tee: Streams
@@ -92,7 +92,7 @@ class ShownRanks(Struct, frozen=True):
         return any(self.prefix(rank, stream) is not None for stream in (STDOUT, STDERR))
 
     def prefix(self, rank: int, stream: int) -> str | None:
-        """What stands before the lines of this stream of a rank; None if they are not printed."""
+        """Returns the line prefix for a rank's stream, or None if the stream is not printed."""
         local_rank = rank % self.workers
         if self.only is not None and local_rank not in self.only:
             return None

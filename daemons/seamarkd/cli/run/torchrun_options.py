@@ -1,7 +1,7 @@
 """The options of torchrun that ``seamark run`` takes besides its own.
 
 Some have an effect, and ``TorchrunOptions`` has their values. The others are accepted, and one line says why Seamark
-does not need them. As in torchrun, the variable PET_<OPTION> is the default of an option.
+does not need them. As in torchrun, the environment variable PET_<OPTION> sets the default of an option.
 
 If the same command is started on every host, as torchrun needs it, one of them submits the job. The others follow
 it, and end with its result. Without a running cluster, the commands form their own (``job_cluster.py``).
@@ -43,12 +43,12 @@ NOT_NEEDED = {
     "signals_to_handle": "SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 always reach the ranks",
     "use_env": "LOCAL_RANK is always in the environment",
 }
-"""By option: why it is not needed."""
+"""Maps each ignored torchrun option to the reason why Seamark does not need it."""
 NAMES_THE_JOB = frozenset({"rdzv_id", "rdzv_endpoint", "master_addr", "node_rank"})
 """Options that say which commands on several hosts belong together (see ``common_name``)."""
 
 SHORTEST_ABBREVIATION = 5
-"""An abbreviation of an option's name needs at least so many letters."""
+"""The min length of an abbreviated option name."""
 
 _GIVEN = "seamarkd.torchrun"
 
@@ -124,7 +124,7 @@ DEFAULT_PORT = 29500
 
 
 class TorchrunOptions(RendezvousOptions, frozen=True):
-    """The options with an effect; ``ignored`` has the names of the others that were given."""
+    """The values of the torchrun options that Seamark uses. ``ignored`` lists the given options in `NOT_NEEDED`."""
 
     role: str = "default"
     no_python: bool = False
@@ -137,7 +137,7 @@ class TorchrunOptions(RendezvousOptions, frozen=True):
     ignored: tuple[str, ...] = ()
 
     def shown_ranks(self, workers: int) -> ShownRanks:
-        """The ranks whose output the command prints, of so many on each node."""
+        """Returns the selection of rank output to print, for ``workers`` ranks per node."""
         return ShownRanks(
             tee=self.tee,
             redirects=self.redirects,
@@ -150,7 +150,7 @@ class TorchrunOptions(RendezvousOptions, frozen=True):
 
 
 def full_name(name: str) -> str:
-    """The name of an option, without the leading dashes, for what a user has written.
+    """Normalizes an option name that the user typed to its full name, without the leading dashes.
 
     As for torchrun, it may have underscores or be abbreviated: many tutorials write ``--nnode``. click also passes the
     values of a choice through this function. They stay as they are, because none abbreviates an option of torchrun.
@@ -161,7 +161,7 @@ def full_name(name: str) -> str:
 
 
 def pet(option: str) -> str:
-    """The variable from which torchrun takes the default of an option."""
+    """Returns the name of the PET_ environment variable from which torchrun reads an option's default."""
     return f"PET_{option.removeprefix('--').replace('-', '_').upper()}"
 
 
@@ -174,18 +174,18 @@ def torchrun_options(command: F) -> F:
 
 
 def given_options() -> TorchrunOptions:
-    """The options of the present command line."""
+    """Returns the torchrun options of the current click invocation."""
     given: dict[str, Any] = click.get_current_context().meta.get(_GIVEN, {})
     known = {name: value for name, value in given.items() if name in TorchrunOptions.__struct_fields__}
     return TorchrunOptions(**known, ignored=tuple(name for name in given if name in NOT_NEEDED))
 
 
 def notes(ignored: Collection[str], *, common_job: bool) -> list[str]:
-    """A line for each reason why options are not needed.
+    """Returns messages that explain why torchrun options are ignored, one per reason.
 
     Args:
         ignored: the options that were given.
-        common_job: the commands of several hosts have a job in common, which some of the options name.
+        common_job: whether commands on several hosts share one job. If so, options that identify it are not reported.
     """
     reasons: dict[str, list[str]] = {}
     for name in ignored:
@@ -225,13 +225,13 @@ def print_completion_option(command: F) -> F:
 
 
 def common_name(given: TorchrunOptions, max_nodes: int, stem: str, master_port: int | None) -> str:
-    """The name of the job that the commands of several hosts have in common; empty if each command has its own.
+    """Returns the job name that the commands on several hosts share, or an empty string if each has its own job.
 
     Args:
-        given: ``--rdzv-id`` names the job; without it the address does at which torchrun's ranks would meet.
-        max_nodes: of ``--nnodes``. A job on one node is started by one command.
+        given: the torchrun options. The name comes from ``--rdzv-id``, or else from the rendezvous address.
+        max_nodes: MAX of ``--nnodes``. A job on one node is started by one command.
         stem: the script's name.
-        master_port: of ``--master-port``.
+        master_port: the value of ``--master-port``.
     """
     if max_nodes == 1:
         return ""
@@ -245,5 +245,5 @@ def common_name(given: TorchrunOptions, max_nodes: int, stem: str, master_port: 
 
 
 def _clean(name: str) -> str:
-    """The name without characters that a job's name can't have, or that a shell would read."""
+    """Replaces the characters of ``name`` that are invalid in a job name or special to a shell."""
     return UNSAFE.sub("-", name).strip("-.") or "job"

@@ -1,4 +1,4 @@
-"""Finds the last run of the same command if it left shards, so that a run without --name can continue it."""
+"""Finds a command's previous run if it has unfinished shards, so that it can be resumed without ``--name``."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ CHECKED_RUNS = 20
 
 
 def unfinished_run(home: Path, stem: str, argv: Sequence[str], cwd: str) -> str:
-    """The name of the last standalone run of this command if it left shards; else empty.
+    """Returns the name of this command's last standalone run if it has unfinished shards, or an empty string.
 
-    ``home`` is the directory of all standalone jobs, and ``stem`` the beginning of the names of the script's runs.
+    ``home`` is the directory of all standalone jobs, and ``stem`` is the name prefix of the script's runs.
     """
     runs = [run for run in home.glob("*/manifest.db") if run.parent.name.rpartition("-")[0] == stem]
     for run in sorted(runs, key=lambda run: run.stat().st_mtime, reverse=True)[:CHECKED_RUNS]:

@@ -1,8 +1,8 @@
-"""How many workers ``--nproc-per-node`` means, and the environment that ``seamark run`` gives them.
+"""Resolves ``--nproc-per-node`` to a worker count, and builds the workers' environment.
 
-Workers get the command's own variables, those of ``--env``, and those that torchrun sets. An agent adds the ones that
-depend on the worker's place (``agent/actions/start_workers.py``). TORCH_NCCL_ASYNC_ERROR_HANDLING, which torchrun also
-sets, is left to ``seamark._torch.nccl``.
+Workers get the environment of ``seamark run``, the ``--env`` assignments, and the environment variables that torchrun
+sets. The agent adds the variables that depend on a worker's placement (``agent/actions/start_workers.py``).
+TORCH_NCCL_ASYNC_ERROR_HANDLING, which torchrun also sets, is left to ``seamark._torch.nccl``.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
 
 
 class WorkerCount(click.ParamType["int | Counted"]):
-    """The number of workers on each node, or what to count on the node."""
+    """The click type of ``--nproc-per-node``: a number of workers, or the kind of device to count."""
 
     name = "N|gpu|cpu|auto|xpu"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int | Counted:
-        """Raises click.BadParameter for anything else."""
+        """Parses a worker count or a device kind. Raises click.BadParameter for an invalid value."""
         if value in get_args(Counted):
             return cast(Counted, value)
         try:
@@ -57,18 +57,18 @@ class WorkerCount(click.ParamType["int | Counted"]):
 
 
 def count_workers(asked: int | Counted, min_nodes: int, config: Path | None, python: str, *, standalone: bool) -> int:
-    """The workers on each node.
+    """Returns the number of workers per node.
 
     Args:
-        asked: the value of the option.
+        asked: the value of ``--nproc-per-node``.
         min_nodes: MIN of ``--nnodes``.
-        config: the configuration of the suite, which knows the nodes.
+        config: the configuration file of the cluster whose nodes are queried.
         python: the workers' interpreter, which has torch.
         standalone: the job runs on this host alone.
 
     Raises:
-        click.UsageError: there is nothing to count.
-        UnreachableError: the suite does not answer.
+        click.UsageError: no requested device or no node is available.
+        UnreachableError: the coordinator does not answer.
     """
     if isinstance(asked, int):
         return asked
@@ -82,10 +82,10 @@ def count_workers(asked: int | Counted, min_nodes: int, config: Path | None, pyt
 
 
 def on_this_host(kind: Counted, gpus: Gpus, processors: int) -> int:
-    """The workers of a job on this host alone.
+    """Returns the number of workers for a standalone job, from this host's GPU or CPU count.
 
     Raises:
-        click.UsageError: there is nothing to count.
+        click.UsageError: ``kind`` is "gpu", but no GPU is visible.
     """
     if kind == "gpu" and not gpus.visible:
         hidden = f" that {gpus.variable} shows" if gpus.variable else ""
@@ -94,12 +94,12 @@ def on_this_host(kind: Counted, gpus: Gpus, processors: int) -> int:
 
 
 def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mapping[str, str]) -> int:
-    """The workers on each node of a job in a suite: the number of slots that at least MIN nodes have.
+    """Returns the workers per node for a cluster job: the number of slots that at least ``min_nodes`` nodes have.
 
-    A node has a slot for each GPU, or without GPUs for each processor. The job's CUDA_VISIBLE_DEVICES may allow fewer.
+    A node has a slot for each GPU, or without GPUs for each CPU. The job's CUDA_VISIBLE_DEVICES may allow fewer.
 
     Raises:
-        click.UsageError: there is nothing to count.
+        click.UsageError: no slots are available, or ``kind`` is "gpu" but no GPU is visible.
     """
     most_first = sorted(slots, reverse=True)[:min_nodes]
     if not most_first or not most_first[-1]:
@@ -114,10 +114,10 @@ def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mappi
 
 
 def intel_gpus(python: str) -> int:
-    """The Intel GPUs of this host. Only torch can count them.
+    """Returns the number of Intel GPUs on this host. Only torch can count them, so it is run in a subprocess.
 
     Raises:
-        click.UsageError: it finds none.
+        click.UsageError: torch finds no Intel GPU.
     """
     done = subprocess.run([python, "-c", COUNT_XPUS], capture_output=True, text=True, env=os.environ, check=False)
     count = int(done.stdout) if done.returncode == 0 and done.stdout.strip().isdecimal() else 0
@@ -129,7 +129,7 @@ def intel_gpus(python: str) -> int:
 def worker_environment(
     environ: Mapping[str, str], assignments: Sequence[str], *, role: str, virtual_local_rank: bool
 ) -> dict[str, str]:
-    """The variables of a job's workers.
+    """Returns the environment variables for a job's workers.
 
     Args:
         environ: the command's own environment.
@@ -141,7 +141,7 @@ def worker_environment(
         click.UsageError: an assignment has no name or no ``=``, or a setting for saves and snapshots is not valid.
     """
     env = dict(environ)
-    # It may have the password of the suite's database.
+    # This environment variable may contain the password of the cluster's database.
     env.pop("SEAMARK_COORDINATOR_DATABASE", None)
     for number, assignment in enumerate(assignments, 1):
         name, equals, value = assignment.partition("=")
@@ -158,7 +158,7 @@ def worker_environment(
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
     except ValueError as problem:
         raise click.UsageError(str(problem)) from None
-    # Rank 0 makes the store at MASTER_PORT itself. A launcher around this command may have said otherwise.
+    # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
     of_options = (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, REQUIRE_RESUME, RESUME_STEP, FROM_SCRATCH)
     for name in (*of_options, COMMAND, WORKER, CHOSEN_THREADS):

@@ -1,8 +1,8 @@
 """``seamark logs``: prints the output of a job's ranks, with the rank before each line.
 
-It reads the log files that this host has, so it also works after the job and the suite have ended. The coordinator gets
-the others from the agents of their nodes. The agent records where the files are, and may delete the oldest part of a
-file.
+Local log files are read directly, so the command also works after the job and the cluster have stopped. The coordinator
+fetches remote logs from the agents of their nodes. Each agent records where its files are, and may delete the oldest
+part of a file.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from seamarkd.views.text import printable, printable_log_line
 
 POLL = 0.1
 LONGEST_LINE = 1 << 20
-"""Bytes after which a line is printed before its end, because it may be a progress bar."""
+"""The number of bytes after which an unterminated line, such as a progress bar, is printed anyway."""
 FAILED_INTERVAL = 2.0
 """Seconds between two requests for the failed ranks."""
 
@@ -107,7 +107,7 @@ def logs(
         while follow:
             time.sleep(POLL)
             if failed and time.monotonic() >= ask_at:
-                # Without an answer, the last known ones stay selected.
+                # Without an answer, the last known failed ranks stay selected.
                 with suppress(click.UsageError):
                     selection.failed = failed_ranks(job, config)
                 ask_at = time.monotonic() + FAILED_INTERVAL
@@ -196,7 +196,7 @@ class _Printer:
 
 @dataclass(slots=True)
 class Selection:
-    """The files to print. None means all: all ranks, all generations, failed or not."""
+    """A filter for the log files to print. A field that is None matches every file."""
 
     rank: int | None = None
     generation: int | None = None
@@ -221,7 +221,7 @@ def no_match(job: str, selection: Selection, files: Sequence[Log], where: str = 
 
 
 def failed_ranks(job: str, config: Path | None) -> frozenset[int]:
-    """The ranks that failed, by the numbers in the names of their files."""
+    """Returns the ranks of a job that failed, numbered as in the names of their log files."""
     try:
         return ranks_at_fault(history_of(Target(job), config).incidents)
     except RefusedError as error:
@@ -240,12 +240,12 @@ def find(job: str, homes: list[Path], refusal: str = "") -> Path:
     """The directory of a job's log files on this host.
 
     Args:
-        job: its name.
+        job: the job's name.
         homes: the directories in which agents record where the logs of jobs are.
-        refusal: why there are none on other hosts.
+        refusal: the reason why no logs are available from other hosts, for the error message.
 
     Raises:
-        click.UsageError: there is no record of the job; the message lists the recorded ones.
+        click.UsageError: there is no record of the job; the message lists the known jobs.
     """
     found = find_log_directory(homes, job)
     if found is None:

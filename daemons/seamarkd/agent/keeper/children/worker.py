@@ -1,4 +1,4 @@
-"""A worker: runs a script or module as `__main__`, and tells its keeper when the script is over."""
+"""The worker process: runs a script or module as `__main__`, and reports its exit status to the fork server."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 @dataclass
 class HeadStart:
-    """What is left of the imports that a worker has made as a standby process.
+    """The results of the imports that a worker ran in advance, while it was a standby process.
 
     Attributes:
-        main: the `__main__` that they have seen.
-        stdout, stderr: what they have printed.
+        main: the `__main__` module during the imports.
+        stdout, stderr: the captured output of the imports.
     """
 
     main: ModuleType
@@ -66,16 +66,16 @@ class Worker:
     cwd: str
     num_threads: int
     cpus: list[int]
-    """The processors that it is bound to; if empty, it may use all that the keeper has."""
+    """The worker's CPU affinity. If empty, the worker inherits the fork server's affinity."""
     import_log: ImportLog | None = None
-    """Where it describes its imports for its standby process. This and the next field are set after the fork."""
+    """Records the worker's imports for its standby process. This field and ``head_start`` are set after the fork."""
     head_start: HeadStart | None = None
 
     def command_line(self) -> list[str]:
         return [sys.executable, *(["-m"] if self.module else []), *self.argv]
 
     def prepare_imports(self) -> ModuleType:
-        """Do what has to precede the script's imports, also in a standby process. Returns the new `__main__`."""
+        """Prepares a worker or standby process for the script's imports, and returns the new `__main__`."""
         use_threads(self.num_threads)
         hide_torch()
         prepare_auto_resume()
@@ -144,7 +144,7 @@ class Worker:
 
 
 def bind_to(cpus: Sequence[int]) -> None:
-    """Bind this process to processors, before it starts any thread: threads inherit it."""
+    """Sets this process's CPU affinity. Call it before starting any thread, so that all threads inherit it."""
     if cpus:
         try:
             os.sched_setaffinity(0, cpus)
@@ -171,7 +171,7 @@ def prepare_checkpoints() -> None:
 
 
 def prepare_auto_resume() -> None:
-    """Let Seamark attach snapshots to the script's trainer or its own loops, if the job asks for that."""
+    """Installs the hooks that snapshot the script's trainer or custom loops, if the job uses ``--auto-resume``."""
     if AUTO_RESUME in os.environ:
         try:
             importlib.import_module("seamark.integrations.auto_resume").install()
@@ -180,14 +180,14 @@ def prepare_auto_resume() -> None:
 
 
 def prepare_main(main: ModuleType) -> None:
-    """Give the module what the interpreter gives a fresh `__main__`."""
+    """Sets the attributes that the interpreter defines on a fresh `__main__` module."""
     main.__dict__.update(__builtins__=builtins)
     if sys.version_info < (3, 14):
         main.__annotations__ = {}
 
 
 def hide_keeper_frames() -> None:
-    """Begin the traceback of the present exception at the script's first frame."""
+    """Installs a ``sys.excepthook`` that omits the fork server's frames from the start of a traceback."""
     report, hidden = sys.excepthook, (KEEPER_DIRECTORY + os.sep, main_script.__file__)
 
     def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
@@ -199,7 +199,7 @@ def hide_keeper_frames() -> None:
 
 
 class Exit:
-    """The exit status of this process, which goes to the keeper before the interpreter frees its objects."""
+    """Reports this process's exit status to the fork server early, before the interpreter frees its objects."""
 
     def __init__(self) -> None:
         self.status = 0
@@ -208,14 +208,14 @@ class Exit:
         self._page_inode = 0
 
     def prepare(self) -> None:
-        """Call it before the script, which may change its environment."""
+        """Records the progress page and the pids. Call it before the script runs, which may change the environment."""
         with contextlib.suppress(KeyError, OSError):
             self._page = int(os.environ[PROGRESS_FD])
             self._page_inode = os.fstat(self._page).st_ino
             self._pid, self._keeper = os.getpid(), os.getppid()
 
     def report(self) -> None:
-        # The script may have forked, or have closed the page and opened a file with its number.
+        # The script may have forked, or have closed the progress page and reused its file descriptor.
         with contextlib.suppress(OSError):
             if os.getpid() == self._pid and os.fstat(self._page).st_ino == self._page_inode:
                 write_status(self._page, self.status)
@@ -224,13 +224,13 @@ class Exit:
 
 
 EXIT = Exit()
-# These functions run in reverse order, after the threads have ended. So these two follow those of preloaded modules.
+# atexit handlers run in reverse order once threads have ended, so these two run after any that preloaded modules add.
 atexit.register(torch_threads.wait_for_torch_threads)
 atexit.register(EXIT.report)
 
 
 def run_and_exit(run: Callable[[], None]) -> NoReturn:
-    """Call a function, and let the interpreter end as it does after a script."""
+    """Calls ``run``, records the exit status, and shuts the interpreter down as at the end of a script."""
     EXIT.prepare()
     try:
         run()
@@ -241,6 +241,6 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
         EXIT.status = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
         raise
     finally:
-        # Frozen objects are never freed, nor is a file of the script that one of them leads to.
+        # Frozen objects are never collected, so open files that they refer to would not be flushed.
         gc.unfreeze()
     sys.exit(0)
