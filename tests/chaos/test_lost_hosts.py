@@ -92,7 +92,9 @@ def test_replace_waits_below_the_minimum_and_goes_on_in_process(home: Path) -> N
         job.wait_both("both", lambda first, second: first["iteration"] == 0)
         survivor = job.said(0)[0]["pid"]
         job.cut(1)
-        hosts.wait("its waiting", lambda: "of the 2 ranks" in hosts.status()["coordinator"]["jobs"][0]["sentence"])
+        hosts.wait(
+            "its waiting", lambda: "of the 2 required ranks" in hosts.status()["coordinator"]["jobs"][0]["sentence"]
+        )
         hosts.network.mend()
         job.wait_both("both again", lambda first, second: first["iteration"] > 0)
         assert (job.said(0)[-1]["pid"], len(job.said(0))) == (survivor, 2)

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import os
 import re
-import resource
 import secrets
 import sys
 import zlib
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, WORKER
+from seamark._base.marks import mark_on
 from seamark._base.proc import stat_fields
 from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
@@ -30,8 +30,6 @@ from seamark._worker.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
 from seamark.protocol import legacy
 
-RLIMIT_LOCKS = 10
-"""The resource limit that holds the mark which all descendants of a worker inherit (``_base/marks.py``)."""
 SETS = "launched ranks"
 RECORD = "record "
 """The name prefix of shared memory areas that hold run records. The rank set's number and a space follow it."""
@@ -298,7 +296,7 @@ def _memory_of_set(worker: Worker, number: int) -> HostMemory:
 def _page_of(worker: Worker) -> ProgressPage:
     page = ProgressPage(_open(worker.pid, worker.page, progress.MEMFD_NAME), is_writable=True)
     # The variable may have been copied from elsewhere, or the worker's pid may belong to another process by now.
-    if (who := page.identity) is None or (who.mark and who.mark != resource.getrlimit(RLIMIT_LOCKS)[0]):
+    if (who := page.identity) is None or (who.mark and who.mark != mark_on(os.getpid())):
         raise OSError(f"process {worker.pid} is not its worker")
     return page
 

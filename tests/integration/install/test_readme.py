@@ -71,7 +71,7 @@ def test_the_commands_that_are_left_out_here_are_run_by_others() -> None:
 @pytest.mark.timeout(900)
 @needs_fsdp2_on_cpus
 def test_a_new_clone_runs_the_quickstart_and_the_example(tmp_path: Path, env: dict[str, str]) -> None:
-    clone, *others = (line for line in commands()[1:] if line not in RUN_BY_OTHERS)
+    clone, *others = (line for line in commands()[2:] if line not in RUN_BY_OTHERS)
     # With this environment, scripts/install.sh finds all installed and downloads nothing.
     output = typed([clone.replace("URL", str(ROOT)), f"ln -s {sys.prefix} .venv", *others], tmp_path, env)
     assert "equal: the kills have not changed the result" in output
@@ -83,7 +83,7 @@ def test_a_new_clone_runs_the_quickstart_and_the_example(tmp_path: Path, env: di
 def test_the_first_command_and_those_in_the_text_run_a_script_for_torchrun(tmp_path: Path, env: dict[str, str]) -> None:
     (script,) = blocks(TUTORIAL, "python")
     (tmp_path / "train.py").write_text(script.replace("time.sleep(0.3)", "time.sleep(0.02)"))
-    first = commands()[0]
+    first = commands()[1]
     assert "step 99 loss" in typed([first], tmp_path, env)
 
     in_text = [command for command in re.findall(r"`(seamark [^`]+)`", README) if not command.endswith(" --")]
