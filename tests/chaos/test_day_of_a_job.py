@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -126,8 +127,10 @@ class Day:
     def last(self, rank: int) -> dict[str, Any]:
         return self.steps(rank, self.generation)[-1]
 
-    def cut_power(self) -> None:
+    def cut_power(self, when: Callable[[], bool]) -> None:
+        # Listing the processes can take seconds, in which the next save might be written.
         everything = descendants_of(str(self.home))
+        self.hosts.wait("the moment of the power cut", when, 180.0)
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for process in everything:
                 with suppress(psutil.NoSuchProcess):
@@ -187,10 +190,10 @@ def test_why_report_page_and_metrics_agree_with_the_log_of_the_script(tmp_path_f
         day.check(r"rank 1 on \w lost: killed by SIGKILL", "SIGKILL", "memory")
 
         def is_far_ahead() -> bool:
-            return day.last(0)["steps"] > day.job()["protection"]["kept"]["disk"]["step"] + 30
+            saved = max(int(marker.stem.removeprefix("step_")) for marker in home.glob("saved/step_*.done"))
+            return 30 < day.last(0)["steps"] - saved < 35
 
-        hosts.wait("steps after the last save", is_far_ahead)
-        day.cut_power()
+        day.cut_power(is_far_ahead)
         hosts.start_head()
         for node in hosts.nodes:
             hosts.start_agent(node)
