@@ -186,7 +186,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def node(self) -> str:
-        """The node's name: a guest's name, else the configured one, else the host's."""
+        """The node's name: the configured one or the host's. In another user's shared cluster, it is the guest name."""
         return self.guest or self.agent.node or socket.gethostname()
 
     def node_of(self, instance: int) -> str:

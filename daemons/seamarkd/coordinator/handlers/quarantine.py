@@ -126,7 +126,10 @@ class Quarantine:
         return [*self._sign(now, job, slot, text, source), *self._drain_if_possible(now, slot.node)]
 
     def leave(self, now: float, job: Job, node: str, evidence: str) -> list[Effect]:
-        """Moves a job off a node on a single piece of evidence. The usual quarantine limits and trial still apply."""
+        """Moves a job off a node on a single piece of evidence.
+
+        The limits on quarantining nodes still apply, and the job's behavior elsewhere decides if the node was at fault.
+        """
         slot = next((slot for slot in job.slots if slot.node == node), None)
         if slot is None or node in self._cluster.quarantined or not self._can_move(now, job, node):
             return []

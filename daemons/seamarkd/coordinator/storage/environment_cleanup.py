@@ -95,7 +95,7 @@ class Environments:
             self._in_log = self.in_copies = True
 
     def truncate_log(self) -> None:
-        """Deletes old environments from the database's log. If that fails, the next call tries again."""
+        """Truncates the write-ahead log, which may hold secrets in ended jobs' environments. Retried after a failure."""
         self._in_log = self._in_log and not _truncate_log(self._connection)
 
 
