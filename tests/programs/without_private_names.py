@@ -134,7 +134,10 @@ FUNCTIONS = [thing for thing in THINGS if type(thing) is FunctionType and is_of_
 OWNERS = [thing for thing in THINGS if issubclass(type(thing), type) and is_of_framework(vars(thing).get("__module__"))]
 OWNERS += [module for name, module in sys.modules.items() if is_of_framework(name) and type(module) is ModuleType]
 KNOWN = {name for function in FUNCTIONS for code in codes_in(function.__code__) for name in code.co_names}
-SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("integrations").glob(f"{KIND}_*.py")))
+ADAPTER = {"transformers": "_transformers/loop.py", "deepspeed": "_transformers/deepspeed_*.py"}.get(
+    KIND, f"_{KIND}/*.py"
+)
+SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("integrations").glob(ADAPTER)))
 USED = set(re.findall(r"""(?:(?<!self)(?<!seamark)\.|["( ](?=\w+["=]))(_[A-Za-z]\w+)""", SOURCE)) & KNOWN
 gc.freeze()
 for name in ["plain", "no_name", *(sys.argv[2:] or sorted(USED | PUBLIC.get(KIND, set())))]:

@@ -10,6 +10,8 @@ from support.checkout import PROGRAMS
 from support.standalone import SEAMARK
 from support.verifying import verify
 
+pytestmark = pytest.mark.timeout(600)
+
 COMMAND = ("--", sys.executable, "-m", "launching_trainer")
 
 

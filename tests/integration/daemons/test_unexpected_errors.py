@@ -115,7 +115,7 @@ def test_a_job_of_a_suite_ends_with_the_error(tmp_path: Path, bugs: Bugs, daemon
     ):
         # Before its first quorum the worker imports torch, which may take half a minute beside other tests.
         assert run.finish(3 * PATIENCE) in (1, 78)
-        daemon = STEPS[step].replace("seamark_", "seamarkd.").split(".")[1]
+        daemon = STEPS[step].replace("seamark_", "seamarkd.").split(".")[1].replace("keeper", "fork server")
         assert f"unexpected error in the {daemon}: {ERROR}" in run.text()
     wait_for("the job's keeper to end", lambda: not daemons.keepers(run.name))
     daemons.wait_healthy()

@@ -36,5 +36,5 @@ def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, l
     notes = {
         found["name"]: [note.partition(",")[0].partition(" to ")[0] for note in found["notes"]] for found in others
     }
-    alone = ["this training runs without auto-resume"]
+    alone = ["not protected: this training runs without auto-resume"]
     assert notes == {name: ["auto-resume is attached"] if name in NOT_NEEDED else alone for name in notes}

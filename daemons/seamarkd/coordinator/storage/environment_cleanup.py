@@ -95,7 +95,7 @@ class Environments:
             self._in_log = self.in_copies = True
 
     def truncate_log(self) -> None:
-        """Truncates the write-ahead log, which may hold secrets in ended jobs' environments. Retried after a failure."""
+        """Truncates the write-ahead log, which may hold ended jobs' environment variables. Retried after a failure."""
         self._in_log = self._in_log and not _truncate_log(self._connection)
 
 
