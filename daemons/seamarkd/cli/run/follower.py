@@ -110,6 +110,8 @@ class Follower:
         self._screen = output.screen if output else Lines()
         self._told_to_end = False
         self._has_own_cluster = False
+        self._has_checkpoint_dir = False
+        """Whether the user has named a checkpoint directory, and may look there after the run."""
         self._restart_warning = RestartWarning()
         self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
         self._shards = ShardProgress()
@@ -141,6 +143,7 @@ class Follower:
         must add to resume unfinished shards, and are printed as a hint. ``host`` identifies this host if several hosts
         run the same command, in which case another host may already have submitted the job.
         """
+        self._has_checkpoint_dir = bool(spec.checkpoint_dir)
         self._signals.save_timeout = save_timeout(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         try:
@@ -378,7 +381,7 @@ class Follower:
         for text in saved_lines(status, command, terminated=self._signals.terminated):
             if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
                 continue  # The same command would be refused again.
-            self._print(text if self._verbose or text != NOTHING_KEPT else "")
+            self._print(text if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT else "")
             if text.startswith(GOES_ON):
                 self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
                 # The same command is not enough for a script that names its directory by the time.
