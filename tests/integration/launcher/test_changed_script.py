@@ -84,7 +84,7 @@ def script(tmp_path: Path) -> Path:
 
 
 def test_a_replacement_names_the_module_that_has_changed(script: Path, tmp_path: Path) -> None:
-    with standalone(tmp_path / "r", "--nproc-per-node", "2", *TORCH, script=script) as run:
+    with standalone(tmp_path / "r", "--nproc-per-node", "2", "--verbose", *TORCH, script=script) as run:
         assert run.finish() == 0, run.text() + run.logs()
         (note,) = (line for line in run.text().splitlines() if "different code" in line)
         assert note.startswith("note: changed since the job began: model.py. ")

@@ -116,7 +116,7 @@ def test_a_rank_is_killed_while_parts_are_of_the_first_release(
                 assert "job" in made.command("status", **made.of_release())
             ranks.kill()
             if phase == 0 and "coordinator" in mix and not old:
-                wait_for("news of this coordinator", lambda: "1 restart" in ranks.run.text())
+                wait_for("news of this coordinator", lambda: "restarted; lost" in ranks.run.text())
                 ranks.run.process.send_signal(signal.SIGUSR1)
                 wait_for("a sentence", lambda: "SIGUSR1 was given to no rank: the coord" in ranks.run.text(), 20.0)
         ranks.finish(release if old else CHECKOUT)
