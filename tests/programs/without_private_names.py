@@ -138,7 +138,9 @@ ADAPTER = {"transformers": "_transformers/loop.py", "deepspeed": "_transformers/
     KIND, f"_{KIND}/*.py"
 )
 SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("integrations").glob(ADAPTER)))
-USED = set(re.findall(r"""(?:(?<!self)(?<!seamark)\.|["( ](?=\w+["=]))(_[A-Za-z]\w+)""", SOURCE)) & KNOWN
+USED = (
+    set(re.findall(r"""(?:(?<!self)(?<!seamark)(?<!integrations)\.|["( ](?=\w+["=]))(_[A-Za-z]\w+)""", SOURCE)) & KNOWN
+)
 gc.freeze()
 for name in ["plain", "no_name", *(sys.argv[2:] or sorted(USED | PUBLIC.get(KIND, set())))]:
     print(f"\ntrying {name}", flush=True)

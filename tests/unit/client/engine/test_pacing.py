@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from seamark._engine.intervals import Failures
-from seamark._engine.pacing import Pacing, StepPlan, Stretch
+from seamark._engine.pacing import REPORT_AFTER, Pacing, StepPlan, Stretch
 
 
 def simulate(steps, *, share="auto", cost=0.5, seconds=lambda step: 0.1, saves=(), epoch=0):
@@ -80,3 +80,13 @@ def test_the_summary_counts_the_hooks():
     assert pacing.is_measured
     assert "500.0 ms. Seamark takes 2.8 % of the time in all, of which 0.8 % is for its hooks" in line
     assert line.endswith("a fault repeats up to 200 steps (25.0 s)")
+
+
+def test_the_cost_of_a_small_state_is_reported_while_each_step_still_has_a_snapshot():
+    pacing, measured = Pacing("auto"), []
+    for step in range(200):
+        pacing.add_stretch(step, Stretch(1, 0.125, 0.0), None)
+        pacing.add_cost(0.001)
+        assert pacing.plan(step, has_snapshot=True).snapshot == step + 1
+        measured.append(pacing.is_measured)
+    assert (measured.index(True) + 1) * 0.125 == REPORT_AFTER

@@ -168,6 +168,7 @@ def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial
     again = {"SEED": "1", "SEAMARK_FROM_SCRATCH": "1"}
     assert [trial(out, script, variables=again, kill_at=moment) for moment in (13, 0)] == [KILLED, 0]
     assert (read(out, "moments").count("u"), len(list(out.glob("runs/*")))) in [(12, 2), (13, 2)]
+    assert "--from-scratch deletes the earlier run" in read(out)
 
 
 def test_a_seed_from_the_clock_resumes(trial, tmp_path, script):
