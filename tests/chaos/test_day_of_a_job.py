@@ -135,6 +135,7 @@ class Day:
             for process in everything:
                 with suppress(psutil.NoSuchProcess):
                     process.send_signal(number)
+            everything = descendants_of(str(self.home))
         self.hosts.kill_head()
         for node, agent in self.hosts.agents.items():
             agent.wait()

@@ -36,5 +36,8 @@ def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, l
     notes = {
         found["name"]: [note.partition(",")[0].partition(" to ")[0] for note in found["notes"]] for found in others
     }
+    if "_run" in notes:
+        # Without a hook around fit(), its updates can't be told from those of another unprotected loop.
+        assert "found no training loop around" in notes["_run"].pop()
     alone = ["not protected: this training runs without auto-resume"]
     assert notes == {name: ["auto-resume is attached"] if name in NOT_NEEDED else alone for name in notes}
