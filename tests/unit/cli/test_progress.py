@@ -72,3 +72,7 @@ def test_an_attached_command_skips_earlier_restarts_and_stops_asking():
         recoveries.observe(replace(RUNS, incidents=2, step=step))
         requests += recoveries.should_ask()
     assert (requests, recoveries.lines([incident()])) == (MAX_REQUESTS, [])
+
+
+def test_steps_that_only_the_coordinator_has_counted_are_a_lower_bound():
+    assert recovery_line(replace(incident(repeated_steps=-1), last_step=90), 0.0).endswith("at least 10 repeated steps")

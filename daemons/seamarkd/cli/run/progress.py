@@ -97,9 +97,11 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
     """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
     step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
     resumed = f"resumed from step {step}" if step >= 0 else "restarted"
+    # If no host has kept its memory, the count comes from the coordinator, which may have missed the last steps.
+    is_lower_bound = all(stamps.repeated_steps < 0 for stamps in incident.stamps.values())
     if steps <= 0:
-        return f"{resumed}; lost {in_words(paused)}" + ", plus any steps that it repeats" * (steps < 0)
-    parts = f"a pause of {in_words(paused)} and {counted(steps, 'repeated step')}"
+        return f"{resumed}; lost {in_words(paused)}" + ", plus any steps that it repeats" * is_lower_bound
+    parts = f"a pause of {in_words(paused)} and {'at least ' * is_lower_bound}{counted(steps, 'repeated step')}"
     return f"{resumed}; lost " + f"about {in_words(paused + steps * step_seconds)}: " * (step_seconds > 0) + parts
 
 
