@@ -28,6 +28,8 @@ scripts/install.sh dev
 SECONDS=0
 trap 'report_time "this run of tier 3" 120' EXIT
 export CI=true
+# Otherwise the commit of a repaired test would choose other rows of the long tables, and their files would run again.
+export SEAMARK_PART=${SEAMARK_PART:-$((16#${record: -4}))}
 scripts/provision.sh all -- scripts/test.sh --tier 3 --resume="$record"
 # scripts/torch-versions.py covers torch's other NCCL backend.
 TORCH_DIST_USE_NCCL2=0 scripts/test-gpu.sh --tier 3 --resume="$record"

@@ -11,7 +11,7 @@ from support.standalone import FRAMEWORKS
 from support.torch_versions import with_skips
 from support.verifying import check
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(400)]
 
 OWN = {
     "usual": ("rank 1 killed in step 13: resumed at step 10, 3 steps repeated", "saved values", "note: no rank used"),

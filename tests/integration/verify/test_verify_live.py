@@ -10,7 +10,7 @@ from support.proofs import cases
 from support.torch_versions import with_skips
 from support.verifying import check
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(400)]
 
 FROM_MEMORY = "0 steps repeated\nrank 1 killed"
 EQUAL = {

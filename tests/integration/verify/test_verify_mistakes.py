@@ -9,7 +9,7 @@ import pytest
 from support.proofs import cases
 from support.verifying import check
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(400)]
 
 WITH_CHECKPOINTS = {
     "no_resume": "11 steps repeated\nNO RESUME",
