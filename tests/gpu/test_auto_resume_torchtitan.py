@@ -75,6 +75,11 @@ def content_of(leaf: object) -> object:
     return pickle.loads(leaf) if isinstance(leaf, bytes) else leaf
 
 
+def count_notes(terminal: str) -> int:
+    """Leaves out the warning about the recipes' own text log, which does have the lines of repeated steps twice."""
+    return terminal.count("note:") - terminal.count("losses.txt may have some lines twice")
+
+
 def check_same_files(out: Path, plain: Path) -> None:
     """The checkpoints have the same content, and the logs have the same losses for the same steps."""
     names = [sorted(path.name for path in (run / "outputs/checkpoint").iterdir()) for run in (out, plain)]
@@ -96,7 +101,7 @@ def test_faults_change_no_step_no_validation_and_no_checkpoint(home: Path, plain
     terminal = train_with_faults(home, FAULTS, titan("fsdp"), *PRELOAD, timeout=800.0)
     check_same_training(home / "out", plain)
     check_same_files(home / "out", plain)
-    assert terminal.count("note:") == 1, terminal
+    assert count_notes(terminal) == 1, terminal
     assert "auto-resume is attached to Trainer (torchtitan" in terminal
     assert "not tested" not in terminal
 
@@ -114,7 +119,7 @@ def test_tensor_parallelism_and_a_loader_with_a_worker_survive_two_faults_betwee
     plain = train_plainly(home / "plain", titan("tensor_parallel"))
     check_same_training(home / "out", plain)
     check_same_files(home / "out", plain)
-    assert terminal.count("note:") == 1, terminal
+    assert count_notes(terminal) == 1, terminal
 
 
 def test_one_line_in_the_recipe_of_a_pipeline_replaces_the_flag(home: Path) -> None:
@@ -123,7 +128,7 @@ def test_one_line_in_the_recipe_of_a_pipeline_replaces_the_flag(home: Path) -> N
     with standalone(home, "--nproc-per-node", "2", *PRELOAD, script=WITH_FAULTS, arguments=arguments) as run:
         assert run.finish(600.0) == 143, run.text() + run.logs()
         record_report(run)
-        assert run.text().count("note:") == 1, run.text()
+        assert count_notes(run.text()) == 1, run.text()
     train_plainly(home / "out", titan("pipeline_with_one_line"))
     plain = train_plainly(home / "plain", titan("pipeline"))
     assert check_same_training(home / "out", plain)[1:] == [0]
@@ -135,7 +140,7 @@ def test_an_update_that_runs_no_hooks_has_snapshots_and_keeps_its_learning_rates
     """The recipe imitates a CUDA graph, which simulated GPUs lack. It has no checkpointer."""
     terminal = train_with_faults(home, "backward:4,update:8", titan("captured_optimizer"), *PRELOAD, timeout=600.0)
     check_same_training(home / "out", train_plainly(home / "plain", titan("captured_optimizer")))
-    assert terminal.count("note:") == 1, terminal
+    assert count_notes(terminal) == 1, terminal
     assert "it is not tested with CUDA graphs and torch.compile" in terminal
 
 

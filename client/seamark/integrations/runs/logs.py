@@ -163,9 +163,7 @@ class Logs:
                 self._note_header(path)
         self._spared.clear()
         if doubled:
-            tell_user(
-                f"the script has restarted from the beginning, so {some(doubled, ', ')} may have some lines twice"
-            )
+            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice")
 
     def _note_header(self, path: str) -> None:
         """Remembers a table's header line, so that a second write of it can be dropped.
