@@ -50,8 +50,12 @@ STDERR_COPY = "SEAMARK_STDERR_COPY"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
 IDLE_TIMEOUT = "SEAMARK_IDLE_TIMEOUT"
+DEADLOCK_TIMEOUT = "SEAMARK_DEADLOCK_TIMEOUT"
+WAIT_TIMEOUT = "SEAMARK_WAIT_TIMEOUT"
 STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
-"""The user's idle and step timeouts for ``seamark.track`` loops outside of the wrapper: seconds, or ``none``."""
+STOPPED_TIMEOUT = "SEAMARK_STOPPED_TIMEOUT"
+HOST_TIMEOUT = "SEAMARK_HOST_TIMEOUT"
+"""User settings: how long a job outside of the wrapper may make no progress, in seconds or ``none``."""
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 """Set by ``seamark run --auto-resume``, to a random text that is the same in all processes of the job."""
 COMMAND = "SEAMARK_COMMAND"
@@ -113,6 +117,23 @@ STORE_OFFSET = 2
 """The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
 STORE = "SEAMARK_STORE"
 """``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
+
+
+def timeout_setting(environ: Mapping[str, str], name: str) -> float | None:
+    """Returns the seconds that the variable ``name`` sets: 0.0 for ``none``, and None if it is not set.
+
+    Raises:
+        ValueError: the variable is neither a number above 0 nor ``none``.
+    """
+    text = environ.get(name, "").strip()
+    if not text:
+        return None
+    if text.lower() == "none":
+        return 0.0
+    with contextlib.suppress(ValueError):
+        if 0 < (seconds := float(text)) < 1e9:
+            return seconds
+    raise ValueError(f"{name}={text} is not a valid timeout: set it to seconds above 0, or to none")
 
 
 def parse_save_timeout(text: str) -> float:

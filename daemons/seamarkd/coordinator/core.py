@@ -82,6 +82,7 @@ from seamarkd.coordinator.handlers.signals import Signals
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.user_requests import UserRequests
+from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
 from seamarkd.coordinator.model.accounts import Accounts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
@@ -133,6 +134,7 @@ class Coordinator:
         users = UserRequests(cluster, shards, lifecycle, history)
         signals = Signals(cluster)
         paces = self._paces = Paces(cluster, quarantine.leave)
+        waits = self._waits = Waits(cluster, failures)
         logs = LogRequests(cluster, history)
         copies = self._copies = CopyResults(cluster, lifecycle)
         reachability = self._reachability = Reachability(cluster, failures, stores)
@@ -170,7 +172,11 @@ class Coordinator:
             WorkerRegistered: workers.registered,
             JobCode: CodeReports(cluster, lifecycle).reported,
             JobImports: nodes.spares.imports_told,
-            JobProgress: lambda *report: [*workers.progressed(*report), *paces.reported(*report)],
+            JobProgress: lambda *report: [
+                *workers.progressed(*report),
+                *paces.reported(*report),
+                *waits.reported(*report),
+            ],
             SharedState: workers.shared_state,
             AbortJob: workers.abort,
             ReportFailure: shards.failure_reported,
@@ -416,6 +422,7 @@ class Coordinator:
                 effects += [effect for node in silent for effect in self._failures.node_lost(now, job, node)]
             elif job.state == "RUNNING":
                 effects += [*self._failures.tick(now, job), *self._lifecycle.grow(now, job)]
+            effects += self._waits.tick(now, job)
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)

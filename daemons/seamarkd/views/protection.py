@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
+
 from seamark._base.urls import is_url
-from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, JobStatus, Protection
+from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
 from seamarkd.common.counts import counted
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
-from seamarkd.views.text import duration
+from seamarkd.views.text import duration, time_of_day
 
 PLACES = {IN_MEMORY: "in memory", ON_OTHER_HOST: "on another host", ON_DISK: "on the disk"}
 
@@ -61,12 +63,24 @@ def describe_protection(job: JobStatus) -> str:
     return " · ".join([*cost, *(f"{name}: {text}" for name, text in protection_facts(job))])
 
 
+def describe_wait(wait: Wait, now: float) -> str:
+    """Says whom a job waits for, where, and until when. ``now`` is the Unix time."""
+    since = duration(wait.waited_for)
+    what = f"{wait.text} for {since}" if wait.kind == SILENT_HOST else f"no progress for {since}: {wait.text}"
+    if wait.restarts_in < 0:
+        return f"{what}. Seamark waits without a limit"
+    until = f"{time_of_day(now + wait.restarts_in)} ({duration(wait.restarts_in)} more; {wait.setting} sets the limit)"
+    return f"{what}. Seamark waits until {until}, and then restarts the job"
+
+
 def warnings(job: JobStatus) -> dict[str, str]:
     """Returns the warnings about a running job. Each key stays the same when the numbers in its text change."""
     found = {}
     if job.protection is not None and job.protection.dropped:
         found[job.protection.dropped] = job.protection.dropped
-    if job.still_for:
+    if job.wait is not None:
+        found[job.wait.kind] = describe_wait(job.wait, time.time())
+    elif job.still_for:
         found["still"] = f"stalled: no step for {duration(job.still_for)}"
     if job.slowness is not None and has_changed(job.slowness):
         found["slow"] = describe_slowness(job.slowness)

@@ -63,6 +63,11 @@ def date_and_time(at: float, *, seconds: bool = False) -> str:
     return datetime.fromtimestamp(at).strftime("%Y-%m-%d %H:%M:%S" if seconds else "%Y-%m-%d %H:%M")
 
 
+def time_of_day(at: float) -> str:
+    """A Unix time as a local time: ``14:05:30``."""
+    return datetime.fromtimestamp(at).strftime("%H:%M:%S")
+
+
 def step_text(step: int) -> str:
     """Formats the step of a rank or replica group. The value -1, before the first step, becomes ``none yet``."""
     return str(step) if step >= 0 else "none yet"

@@ -15,7 +15,7 @@ class Welcome(Message, frozen=True):
     ``beat_interval``: seconds between two heartbeats from now on. The lighthouse sends this message again when it
     changes. ``tell_jobs``: the coordinator was restored from a copy. The agent sends it the ``Roster`` of each of its
     jobs, and then introduces itself again with ``told_jobs``. ``tell_code``: the coordinator takes ``JobCode``.
-    ``tell_warm``: it takes ``WarmReport``.
+    ``tell_warm``: it takes ``WarmReport``. ``tell_stalls``: it decides from ``JobProgress.stalls`` whether a job hangs.
     """
 
     type_id = 2
@@ -25,6 +25,7 @@ class Welcome(Message, frozen=True):
     tell_jobs: bool = False
     tell_code: bool = False
     tell_warm: bool = False
+    tell_stalls: bool = False
 
 
 class Refused(Message, frozen=True):

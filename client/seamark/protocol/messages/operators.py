@@ -27,6 +27,7 @@ from seamark.protocol.messages.pace import Slowness
 from seamark.protocol.messages.protection import Protection
 from seamark.protocol.messages.ranks import Member
 from seamark.protocol.messages.shards import DatasetStatus
+from seamark.protocol.messages.waits import Wait
 from seamark.protocol.messages.workers import Stamps
 
 UserSignal = Literal["SIGUSR1", "SIGUSR2"]
@@ -108,6 +109,8 @@ class JobStatus(Message, frozen=True):
     """The reason for the last restart of all workers, which may be over before a status has shown it."""
     is_command: bool = False
     """Each worker is a command that starts the ranks of its node."""
+    wait: Wait | None = None
+    """The stalled ranks or silent hosts that the running job waits for."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]

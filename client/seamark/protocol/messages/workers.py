@@ -22,6 +22,7 @@ from seamark.protocol.messages.base import (
 )
 from seamark.protocol.messages.pace import StepTime
 from seamark.protocol.messages.protection import SnapshotReport
+from seamark.protocol.messages.waits import Stall
 
 
 class WorkerHello(Message, frozen=True):
@@ -142,6 +143,7 @@ class JobProgress(Message, frozen=True):
     ``times``: by member, the steps that were measured since the last report.
     ``snapshots``: from the node of rank 0, if they have changed.
     ``between_loops``: the workers are outside of their training loops, so no steps are expected.
+    ``stalls``: by member, what its ranks do, if one of them makes no progress. The agent repeats this while it lasts.
     """
 
     type_id = 56
@@ -158,6 +160,7 @@ class JobProgress(Message, frozen=True):
     times: dict[str, list[StepTime]] = {}
     snapshots: SnapshotReport | None = None
     between_loops: bool = False
+    stalls: dict[str, list[Stall]] = {}
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""

@@ -40,7 +40,7 @@ NOT_SAVED = (
 )
 CLOCK_FIELDS = frozenset(
     {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
-    | {"age", "still_for"}
+    | {"age", "still_for", "waited_for", "restarts_in"}
 )
 """Status fields that differ between any two responses, and are ignored when detecting changes."""
 

@@ -98,7 +98,14 @@ class Nodes:
         is_newer = hello.software != ""
         effects: list[Effect] = [
             Send(
-                route, Welcome(cluster.epoch, tell_jobs=may_tell and is_newer, tell_code=is_newer, tell_warm=is_newer)
+                route,
+                Welcome(
+                    cluster.epoch,
+                    tell_jobs=may_tell and is_newer,
+                    tell_code=is_newer,
+                    tell_warm=is_newer,
+                    tell_stalls=is_newer,
+                ),
             ),
             *self._repeat_drain_order(hello.node),
         ]

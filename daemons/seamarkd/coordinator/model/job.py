@@ -35,6 +35,7 @@ from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
 from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, present_disk, saving, unsaved
+from seamarkd.coordinator.model.waits import JobWaits
 from seamarkd.coordinator.shards.service import JobShards
 
 State = Literal[
@@ -236,6 +237,7 @@ class Job(Struct):
     commits_steps: bool = False
     """Whether a rank has reported a committed training step. If so, pings don't count as steps."""
     protection: JobProtection = field(default_factory=JobProtection)
+    waits: JobWaits = field(default_factory=JobWaits)
     interruption: Failure | None = None
     """Why all workers are being restarted, until that has its incident (``interruptions.py``)."""
     restarted_because: str = ""
@@ -415,6 +417,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         still_for=still_for(job, now),
         restarted_because=job.restarted_because,
         is_command=COMMAND in job.spec.env,
+        wait=job.waits.shown if job.state == "RUNNING" else None,
     )
 
 

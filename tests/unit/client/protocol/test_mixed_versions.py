@@ -47,6 +47,7 @@ NEW = {
     *("JobProgress.reached", "Reached"),
     *("JobProgress.times", "PaceRequest", "Pace", "Slowness", "StepTime", "CurvePoint", "Move"),
     *("JobProgress.snapshots", "JobProgress.between_loops", "SnapshotReport", "Protection", "KeptStep"),
+    *("JobProgress.stalls", "Stall", "JobStatus.wait", "Wait", "Welcome.tell_stalls"),
     *("JobStatus.protection", "JobStatus.slowness", "JobStatus.still_for"),
     *("JobStatus.restarted_because", "JobStatus.is_command", "Stamps.step", "Stamps.pause"),
     *("Incident.ended_generation", "Incident.last_step", "Incident.last_step_date", "Incident.longest_pause"),
