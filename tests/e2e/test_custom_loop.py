@@ -27,4 +27,4 @@ def test_the_same_command_resumes_from_the_emergency_checkpoint(tmp_path, plain)
 
 
 def test_it_resumes_from_the_checkpoint_of_an_earlier_release(tmp_path):
-    check_stored_training(tmp_path, "0.4.0", "auto-resume-loop")
+    check_stored_training(tmp_path, "0.5.0", "auto-resume-loop")

@@ -88,6 +88,25 @@ def seaweedfs():
                 path.unlink()
 
 
+def upload(directory, folder):
+    """Copies the files of a directory to a folder of the bucket, without Seamark's own code."""
+    import boto3
+
+    s3 = boto3.Session().client("s3")
+    for path in sorted(filter(Path.is_file, directory.rglob("*"))):
+        s3.put_object(Bucket="bucket", Key=f"{folder}/{path.relative_to(directory)}", Body=path.read_bytes())
+
+
+def download(folder, directory):
+    """Copies the objects in a folder of the bucket to a directory."""
+    import boto3
+
+    for found in boto3.Session().resource("s3").Bucket("bucket").objects.filter(Prefix=f"{folder}/"):
+        path = directory / found.key.removeprefix(f"{folder}/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(found.get()["Body"].read())
+
+
 class Proxy(http.server.ThreadingHTTPServer):
     """``fault`` gets the method and the path. It returns None to pass a request on, a status, or 0 for no answer."""
 

@@ -16,6 +16,7 @@ COMMITS = {
     "0.2.0": "4865bb8dd6000372a256f83bbd7af86a86655342",
     "0.3.0": "defe4268716a2df9a7cdc1af7c9b835bdabfcdc5",
     "0.4.0": "e88c4c1dccfa8d449b7d607223c26779505540d8",
+    "0.5.0": "43ee5750aeb42699f2e3ed9ab30aa6143c2953a0",
 }
 RELEASED = ROOT / "tests" / "released"
 """Has a folder for each release whose stored files the tests open."""

@@ -6,6 +6,7 @@ To store those of a new release, pin its commit in ``released.py``. If it has ne
     python -m support.stored_trainings VERSION /srv/demo
 
 The last argument is a new directory to work in. The frameworks write its path into their checkpoints.
+The training in a bucket needs SeaweedFS; its objects are stored as files.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ import shutil
 import signal
 import sys
 import zipfile
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import pytest
 
+from support.buckets import download, seaweedfs, upload
 from support.released import RELEASED, released_wheel
 from support.standalone import Standalone, standalone, wait_for
 
@@ -27,9 +29,12 @@ FIRST_RELEASE = {
     **dict.fromkeys(("track-ddp", "track-fsdp", "live-ddp", "live-fsdp"), "0.3.0"),
     **dict.fromkeys(("auto-resume-transformers", "auto-resume-lightning", "train", "fit"), "0.3.0"),
     "auto-resume-loop": "0.4.0",
+    "auto-resume-bucket": "0.4.0",
 }
 """For each kind of training, the release whose ``train.py`` has it."""
 STEPS = 20
+IN_BUCKET = "auto-resume-bucket"
+"""The kind whose checkpoint directory is a folder in a bucket, which is named after the working directory."""
 
 
 def training(home: Path, kind: str, *variables: str) -> AbstractContextManager[Standalone]:
@@ -37,10 +42,16 @@ def training(home: Path, kind: str, *variables: str) -> AbstractContextManager[S
     options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
     if kind == "auto-resume-loop":
         options += ("--checkpoint-dir", str(home / kind))
+    elif kind == IN_BUCKET:
+        options += ("--checkpoint-dir", f"s3://bucket/{home.name}")
     script = RELEASED / FIRST_RELEASE[kind] / "train.py"
     prefix = ("env", "--chdir", str(home), *variables)
     home.mkdir(parents=True, exist_ok=True)
     return standalone(home, *options, script=Path(shutil.copy(script, home)), arguments=(kind,), prefix=prefix)
+
+
+def server_for(kind: str) -> AbstractContextManager[object]:
+    return seaweedfs() if kind == IN_BUCKET else nullcontext()
 
 
 def steps_made(home: Path) -> int:
@@ -56,9 +67,13 @@ def check_stored_training(home: Path, version: str, kind: str) -> None:
     """The stored training resumes at its step, and ends with the weights of an undisturbed one."""
     stored = RELEASED / version / "stored"
     expected = json.loads((stored / f"{kind}.json").read_text())
-    shutil.copytree(stored / kind, home / kind)
-    with training(home, kind) as run:
-        assert run.finish() == 0, run.text() + run.logs()
+    with server_for(kind):
+        if kind == IN_BUCKET:
+            upload(stored / kind, home.name)
+        else:
+            shutil.copytree(stored / kind, home / kind)
+        with training(home, kind) as run:
+            assert run.finish() == 0, run.text() + run.logs()
     assert 0 < steps_made(home) == STEPS - expected["steps_made"], run.text()
     # The last bits differ between processors and versions of torch.
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
@@ -74,6 +89,8 @@ def store(version: str, kind: str, place: Path) -> None:
         wait_for("the tenth step", lambda: steps_made(stopped) >= 10, 300.0)
         run.process.send_signal(signal.SIGTERM)
         run.finish()
+    if kind == IN_BUCKET:
+        download(stopped.name, stopped / kind)
     shutil.copytree(stopped / kind, stored / kind)
     expected = {"steps_made": steps_made(stopped), "final_weights": weights(whole)}
     (stored / f"{kind}.json").write_text(json.dumps(expected) + "\n")
@@ -86,7 +103,8 @@ def main(version: str, place: Path) -> None:
         with zipfile.ZipFile(released_wheel(version)) as wheel:
             wheel.extractall(place / "release")
         for kind in FIRST_RELEASE:
-            store(version, kind, place)
+            with server_for(kind):
+                store(version, kind, place)
     finally:
         shutil.rmtree(place)
 

@@ -142,7 +142,8 @@ def test_ranks_without_daemons_keep_their_seamark_through_an_upgrade(
     assert not list(tmp_path.glob("run/seamark/*"))
 
 
-def test_tracked_jobs_of_0_3_0_keep_their_release_and_their_step_until_they_move_to_another_node(
-    wheel, tmp_path, stack
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_tracked_jobs_keep_their_release_and_their_step_until_they_move_to_another_node(
+    release, wheel, tmp_path, stack
 ):
-    check_tracked_jobs("0.3.0", wheel, tmp_path, stack)
+    check_tracked_jobs(release, wheel, tmp_path, stack)
