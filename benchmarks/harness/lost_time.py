@@ -22,8 +22,8 @@ KINDS = ("kill", "hang", "preemption", "lost host")
 KILLS = {"kill": 1.0}
 MIX = {"kill": 0.25, "hang": 0.3, "preemption": 0.3, "lost host": 0.15}
 """benchmarks/methods.md says where these shares come from."""
-TIMEOUT_AS_RUN, SEAMARK_TIMEOUT, PEER_TIMEOUT = 10.0, 60.0, 600.0
-"""After these seconds a hang is noticed: in the measurement, and by the defaults of Seamark and of torch with NCCL."""
+TIMEOUT_AS_RUN, DEFAULT_TIMEOUT, SHORT_TIMEOUT = 10.0, 600.0, 60.0
+"""Seconds until a blocked rank is restarted: as measured, by default with Seamark and with NCCL, and if shortened."""
 
 
 @dataclass(frozen=True)
@@ -156,7 +156,7 @@ def costs(plan: Plan, plain: Sequence[Step], run: Sequence[Step], *, is_peer: bo
     if is_peer:
         # A peer does nothing between its saves, so what these steps show is noise.
         cycles = [cycle._replace(constant=0.0) for cycle in cycles]
-    return Costs(step, cycles, faults, is_peer, PEER_TIMEOUT if is_peer else SEAMARK_TIMEOUT)
+    return Costs(step, cycles, faults, is_peer, DEFAULT_TIMEOUT)
 
 
 def _cycles(excess: Sequence[float], interval: int, step: float) -> Iterator[Cycle]:

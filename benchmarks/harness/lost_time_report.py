@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
-from harness.lost_time import BETWEEN_FAULTS, DAY, DENSEST, HOUR, KILLS, KINDS, MIX, RAREST, SEAMARK_TIMEOUT, Costs
+from harness.lost_time import BETWEEN_FAULTS, DAY, DENSEST, HOUR, KILLS, KINDS, MIX, RAREST, SHORT_TIMEOUT, Costs
 
 NAMES = {"seamark": "Seamark", "dcp": "dcp.async_save", "lm-resiliency": "lm-resiliency"}
 TICKS = {"month": RAREST, "week": 7 * DAY, "day": DAY, "6 h": 6 * HOUR, "hour": HOUR, "10 min": DENSEST}
@@ -54,8 +54,8 @@ def _computed(costs: Costs) -> dict[str, str]:
     if len(costs.faults) == len(KINDS):
         rows |= {f"a {kind} every 6 h": lost(6 * HOUR, {kind: 1.0}) for kind in KINDS[1:]}
         rows |= {f"the mix, every {tick}": lost(TICKS[tick], MIX) for tick in ("day", "6 h", "hour")}
-        alike = dataclasses.replace(costs, timeout=SEAMARK_TIMEOUT)
-        rows[f"the same, with a timeout of {SEAMARK_TIMEOUT:g} s for all"] = lost(HOUR, MIX, alike)
+        alike = dataclasses.replace(costs, timeout=SHORT_TIMEOUT)
+        rows[f"the same, with a timeout of {SHORT_TIMEOUT:g} s for all"] = lost(HOUR, MIX, alike)
     return rows
 
 
