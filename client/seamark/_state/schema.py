@@ -151,6 +151,8 @@ class Metadata(TypedDict, total=False):
     """By entry and name, the checksums of the tensors that a custom loop has left out (``unchanged.py``)."""
     failures: tuple[Any, ...]
     """The fields of ``Failures``, by which a later job chooses its intervals."""
+    longest_pause: float
+    """The run's longest time without progress in seconds, by which a later job chooses its hang timeouts."""
 
     # --- of call.live ---
     seeds: tuple[Any, ...]

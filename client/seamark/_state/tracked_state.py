@@ -36,6 +36,7 @@ from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._torch.modules import all_buffers, non_persistent_buffers
 from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
+from seamark._worker.hangs.stall_timeouts import PAUSES
 
 HOOKS = "state of DDP's communication hook"
 
@@ -163,6 +164,7 @@ class TrackedState(LoopState):
         if positions := endless.positions():
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
+        packed |= entries(longest_pause=PAUSES.longest)
         return self.unchanged.left_out_of(packed) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
@@ -175,6 +177,7 @@ class TrackedState(LoopState):
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
         self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
+        PAUSES.add_pause(metadata(saved).get("longest_pause", 0.0))
         expect_workers(metadata(saved).get("workers"))
         is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
         if self.variables:

@@ -19,6 +19,7 @@ from torch.utils.data.dataloader import (
 )
 
 from seamark._base.patching import patch
+from seamark._torch.work_counts import LOADER_CALLS
 
 PRIVATE_ITERATOR = "_iterator"
 """The attribute in which a loader keeps its persistent workers."""
@@ -84,6 +85,7 @@ def _hand_to_watcher(kind: type, name: str, method: str) -> None:
     original = getattr(kind, name)
 
     def watched(iterator: Any) -> Any:
+        LOADER_CALLS[0] += 1
         watcher = watcher_of(iterator)
         return original(iterator) if watcher is None else getattr(watcher, method)(iterator, original)
 

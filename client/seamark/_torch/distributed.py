@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -11,6 +12,8 @@ PLACEMENTS = {"Shard": ("dim",), "_StridedShard": ("dim", "split_factor"), "Part
 """The placements of a DTensor, and the arguments that make each."""
 DDP_BROADCAST = "_distributed_broadcast_coalesced"
 """The method in which DDP sends the buffers of a model."""
+OWN_GROUPS = "seamark"
+"""The prefix of the descriptions of Seamark's own process groups."""
 
 
 def group_names() -> dict[Any, str]:
@@ -33,6 +36,33 @@ def last_collectives(max_groups: int) -> dict[str, tuple[int, str]]:
             continue
         found[name] = number, names.get((name, number), "")
     return found
+
+
+def collectives_issued() -> int:
+    """Returns the number of collectives that this rank has issued in all its process groups."""
+    total = 0
+    for group in group_names():
+        # Some backends don't count.
+        with suppress(AttributeError, RuntimeError):
+            total += int(group._get_sequence_number_for_group())
+    return total
+
+
+def given_group_timeout() -> float:
+    """Returns the longest timeout in seconds that the script has given a process group, or 0.0 if it gave none.
+
+    A timeout that equals the backend's default can't be told from the default.
+    """
+    c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+    given = [timedelta()]
+    for group in group_names():
+        for device in () if group.group_desc.startswith(OWN_GROUPS) else group._device_types:
+            # Some backends have no options.
+            with suppress(AttributeError, RuntimeError):
+                timeout = group._get_backend(device).options._timeout
+                if timeout != c10d._get_default_timeout(c10d.get_backend(group)):
+                    given.append(timeout)
+    return max(given).total_seconds()
 
 
 def _names_of_collectives() -> dict[tuple[str, int], str]:

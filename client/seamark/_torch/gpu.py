@@ -106,6 +106,14 @@ def finishes_within(seconds: float) -> bool:
         return False
 
 
+def is_busy() -> bool:
+    """Whether the default stream of this process's GPU has unfinished work. Call it from a background thread."""
+    if (device := own()) is None:
+        return False
+    allow_calls_during_capture()
+    return not sys.modules["torch"].cuda.default_stream(device).query()
+
+
 def empty_cache() -> None:
     """Releases cached GPU memory. torch reuses it only on the same stream, and new process groups use new streams."""
     if is_used():

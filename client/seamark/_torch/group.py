@@ -20,12 +20,13 @@ import torch.distributed as dist
 
 from seamark._base.patching import patch
 from seamark._torch import communicators, nccl
+from seamark._torch.distributed import OWN_GROUPS
 from seamark._torch.gloo_sockets import Creation
 from seamark._torch.init_again import destroy_without_deadlock
 from seamark._torch.membership import check_members, job_secret
 
-DESCRIPTION = "seamark"
-BACKGROUND = "seamark snapshots"
+DESCRIPTION = OWN_GROUPS
+BACKGROUND = f"{OWN_GROUPS} snapshots"
 TIMEOUT = timedelta(days=1)
 """The timeout of Seamark's process groups.
 

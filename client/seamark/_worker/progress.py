@@ -42,18 +42,21 @@ _SIGNED, _OWNER, _INCARNATION, _PINGS, _ITERATION, _STEP, _CHECKPOINT, _WRAPPED,
 _CANARIES = range(9, 9 + MAX_CANARIES)
 _DISCARDED, _PHASE, _SIGNS, _SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _PINGS_BEFORE, _SAFETY = range(13, 23)
 _IDLE, _STEPLESS, _TURNS, _MONITOR, _GPU, _STACKS_SIGNAL, _STACKS_FILE, _MOVES, _SAVING = range(23, 32)
-_TIMEOUTS = (_SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _SAFETY, _IDLE, _STEPLESS)
 # Each open section has its number among all openings (0: closed), its timeout in ms (0: none), and its name.
 _SECTION_WORDS, _NAME_WORDS, MAX_SECTIONS = 8, 6, 16
 _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
-# The ranks that a launcher below the worker has started, one in each word; 0 for none. The text never gets this far.
+# The line at which a stalled rank is, as text. The identity's text never gets this far.
+_LINE = slice(368, 400)
+# The ranks that a launcher below the worker has started, one in each word; 0 for none.
 _LAUNCHED = range(400, 400 + MOST_LAUNCHED)
 _FIELD_BITS = 21
 # The fields of ``KeptSnapshots``. The first word is 0 until there are any.
 _SNAPSHOTS = range(464, 473)
+_DEADLOCK, _ACTIVITY, _ADVANCES, _LAST_SECTION = range(473, 477)
+_TIMEOUTS = (_SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _SAFETY, _IDLE, _STEPLESS, _DEADLOCK)
 # The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
 _SLOW_PING = 479
 # How far the function has got since it was entered (``_worker/progress_signs.py``).
@@ -113,6 +116,22 @@ class Phase(enum.IntEnum):
 _PHASES = tuple(Phase)
 
 
+class Activity(enum.IntEnum):
+    """What the main thread of a rank outside the wrapper did when it was last observed."""
+
+    UNOBSERVED = 0
+    """The rank is in the wrapper, outside of its training loops, or of release 0.5.0 or older."""
+    ELSEWHERE = 1
+    """Anything but the following."""
+    COLLECTIVE = 2
+    """It waited in a collective or for its GPU."""
+    DEBUGGER = 3
+    """A debugger waited for its user."""
+
+
+_ACTIVITIES = tuple(Activity)
+
+
 class Timeouts(NamedTuple):
     """The timeouts of a worker, in seconds; 0.0 means no limit."""
 
@@ -133,6 +152,13 @@ class Timeouts(NamedTuple):
     """How long all ranks may make no step and do no visible work before the job counts as hanging."""
     stepless: float = 0.0
     """How long after their last step ranks may stay busy before the job is considered hung."""
+    deadlock: float = 0.0
+    """How long all ranks may wait in collectives or for their GPUs. It applies only outside the wrapper."""
+
+    @property
+    def shortest(self) -> float:
+        """The shortest of ``idle``, ``stepless`` and ``deadlock``, and at most a minute."""
+        return min(filter(None, (self.idle, self.stepless, self.deadlock, 60.0)))
 
     @property
     def longer_idle(self) -> float:
@@ -275,6 +301,10 @@ class ProgressPage:
     """Whether the script has called ``seamark.track``."""
     in_plain_loop = _Flag(_UNWRAPPED_LOOP)
     """Whether the worker is in a loop of ``seamark.track`` outside of the wrapper."""
+    advances = _Number(_ADVANCES)
+    """How often a rank without a new step was seen to take batches, or to run forward passes or collectives."""
+    last_section = _Number(_LAST_SECTION)
+    """The number of the section that was opened last in the present phase; 0 for none."""
 
     def __init__(self, fd: int, *, is_writable: bool = False) -> None:
         """Map the page behind ``fd``, by default for reading. The caller may close ``fd`` afterwards.
@@ -397,7 +427,7 @@ class ProgressPage:
 
     def _begin(self, phase: Phase) -> None:
         self._words[_PINGS_BEFORE] = self._words[_PINGS]
-        self._words[_SLOW_PING] = 0
+        self._words[_SLOW_PING] = self._words[_LAST_SECTION] = 0
         self._words[_PHASE] = phase
         self.sign()
 
@@ -424,6 +454,22 @@ class ProgressPage:
         """Note that the main thread is not in an endless loop, as far as this can be told."""
         self._words[_MOVES] += 1
 
+    def describe(self, activity: Activity, line: str) -> None:
+        """Records what the main thread does and at which line. A long line loses its start, which is a directory."""
+        size = 8 * (_LINE.stop - _LINE.start)
+        self._words[_LINE] = memoryview(line.encode(errors="replace")[-200:].ljust(size, b"\0")).cast("Q")
+        self._words[_ACTIVITY] = activity
+
+    @property
+    def activity(self) -> Activity:
+        """What the main thread did when it was last observed."""
+        return _ACTIVITIES[self._words[_ACTIVITY] % len(_ACTIVITIES)] if self.in_plain_loop else Activity.UNOBSERVED
+
+    @property
+    def line(self) -> str:
+        """The line of the user's code at which a stalled rank was last observed, or an empty string."""
+        return bytes(self._words[_LINE]).partition(b"\0")[0].decode(errors="replace")
+
     def cell_of_signs(self) -> ctypes.c_uint64:
         """Returns the `signs` counter as a ctypes value, so that a C function can increment it."""
         mapping = self._words.obj
@@ -435,7 +481,7 @@ class ProgressPage:
         section = _SECTIONS[slot]
         self._words[section + 2 : section + 2 + _NAME_WORDS] = name
         self._words[section + 1] = _ms(timeout)
-        self._words[section] = number
+        self._words[section] = self._words[_LAST_SECTION] = number
 
     def close_section(self, slot: int) -> None:
         """Close a section."""

@@ -1,8 +1,8 @@
 """Reports to the agent for `seamark.track` loops that run outside ``seamark.Wrapper``.
 
-The agent detects hangs through the progress page. A background thread in the worker records signs of life there,
-reports the rank's location on request, and reports where the state was restored from. Its socket has its own identity,
-so that the script can also call wrapped functions.
+The agent detects hangs through the progress page. A background thread in the worker records there what a stalled rank
+does, reports the rank's stack on request, and reports where the state was restored from. Its socket has its own
+identity, so that the script can also call wrapped functions.
 """
 
 from __future__ import annotations
@@ -12,54 +12,27 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import TracebackType
 
-from seamark._base.environment import IDLE_TIMEOUT, PLAIN_LOOP_ROUTE, STEP_TIMEOUT, WorkerEnvironment
+from seamark._base.environment import PLAIN_LOOP_ROUTE, WorkerEnvironment
 from seamark._base.timers import next_beat
-from seamark._worker import launched, preemption, timeouts
+from seamark._worker import launched, preemption
 from seamark._worker.agent_client import AgentClient, Outbox
 from seamark._worker.call import Call
 from seamark._worker.error_report import is_communication_error
 from seamark._worker.hangs.signs_of_life import Signs, interval
-from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, log_crashes
-from seamark._worker.progress import ProgressPage, Timeouts
+from seamark._worker.hangs.stall_observer import StallObserver
+from seamark._worker.hangs.stall_timeouts import StallSettings
+from seamark._worker.progress import ProgressPage
 from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
 from seamark.protocol.sockets import check_address
 
 PEER_PATIENCE = 2.0
 """Seconds by which a rank delays an error that merely reports a lost peer."""
 POLL_INTERVAL = 0.01
-
-
-def timeouts_from(environ: Mapping[str, str]) -> Timeouts:
-    """The wrapper's default timeouts, with those that the environment sets.
-
-    Raises:
-        ValueError: a variable is neither a number above 0 nor ``none``.
-    """
-    idle = _seconds(environ, IDLE_TIMEOUT, timeouts.IDLE)
-    return timeouts.timeouts(
-        soft=...,
-        hard=(idle or 0.0) + timeouts.HARD - timeouts.IDLE,
-        grace=timeouts.GRACE,
-        initial=None,
-        outside=None,
-        idle=idle,
-        step=_seconds(environ, STEP_TIMEOUT, timeouts.STEP),
-    )
-
-
-def _seconds(environ: Mapping[str, str], name: str, default: float) -> float | None:
-    text = environ.get(name, "").strip()
-    if text.lower() == "none":
-        return None
-    with suppress(ValueError):
-        if 0 < (seconds := float(text or default)) < 1e9:
-            return seconds
-    raise ValueError(f"{name}={text} is not a valid timeout: set it to seconds above 0, or to none")
 
 
 class UnwrappedLoops:
@@ -71,13 +44,12 @@ class UnwrappedLoops:
         self._rank = launched.own_rank()
         # The ranks of a launcher share the incarnation of their worker.
         self._route = f"{self._worker.incarnation}{PLAIN_LOOP_ROUTE}{self._rank if launched.is_launched_rank() else ''}"
-        self._timeouts = timeouts_from(os.environ)
+        self._observer = StallObserver(page, StallSettings.read(os.environ))
         self._open: set[object] = set()
         self._outbox = Outbox()
         self._reported = Stamps()
         self._holds_back = False
-        self._signs = Signs(page, self._timeouts.idle)
-        self._slow_lines = SlowLines(page, self._rank)
+        self._signs = Signs(page)
         self._stacks = StacksOnSignal(page)
         log_crashes()
         address = check_address(self._worker.address)
@@ -88,14 +60,14 @@ class UnwrappedLoops:
         """Enables the hang timeouts for as long as at least one `watched` block is open."""
         block = object()
         if not self._open:
-            self._page.timeouts = self._timeouts
+            self._observer.begin()
             self._page.watch_unwrapped_loop(True)
         self._open.add(block)
         try:
             yield
         finally:
             if self._open == {block}:
-                self._page.watch_unwrapped_loop(False)
+                self.forget()
             self._open.discard(block)
 
     def forget(self) -> None:
@@ -139,17 +111,17 @@ class UnwrappedLoops:
 
     def _serve(self, address: str) -> None:
         agent = AgentClient(address, self._route, outbox=self._outbox)
-        turn = interval(self._timeouts.idle)
         while True:
-            now = time.monotonic()
+            now, turn = time.monotonic(), interval(self._page.timeouts.shortest)
             agent.wait(math.ceil((next_beat(now, turn) - now) * 1_000))
             self._stacks.check()
             if self._open:
+                self._observer.look(time.monotonic())
                 self._signs.ask()
-                self._slow_lines.look(time.monotonic())
+            else:
+                self._observer.rest()
             while (message := agent.receive()) is not None:
                 if isinstance(message, FailureEvent):
-                    self._slow_lines.hung()
                     self._explain()
             for report in self._outbox.take():
                 agent.send(report)

@@ -5,6 +5,7 @@ It compares file paths only, because an agent reads the stack of a process that 
 
 from __future__ import annotations
 
+import linecache
 import os
 import re
 from collections.abc import Iterable, Sequence
@@ -19,7 +20,18 @@ _BASE = re.compile(
 )
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
-_WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/")
+_WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/|/seamark/_worker/compute_time\.py$")
+_BACKWARD, _BACKGROUND = "/torch/autograd/", "/seamark/_torch/background.py"
+_NATIVE_WAIT = re.compile(r"(?<!\bos)\.wait\(\)")
+"""Matches a line that waits for an asynchronous collective. ``Work.wait`` has no frame, unlike ``Event.wait``."""
+_PROMPTS = {
+    ("pdb.py", "interaction"),
+    ("debugger.py", "interaction"),  # IPython's and PuDB's
+    ("pydevd.py", "do_wait_suspend"),  # VS Code's and PyCharm's
+    ("code.py", "interact"),
+    ("embed.py", "mainloop"),
+}
+"""The files and functions in which debuggers and embedded shells wait for their user."""
 _DUMPED = re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)$')
 
 
@@ -56,6 +68,26 @@ def own_line(calls: Sequence[StackFrame]) -> StackFrame | None:
     if not calls or collective(calls) or _WAITS.search(calls[0].file) or calls[0].file.startswith(_SEAMARK):
         return None
     return next(iter(in_users_code(calls)), None)
+
+
+def waits_for_ranks(calls: Sequence[StackFrame], helpers: Sequence[Sequence[StackFrame]] = ()) -> bool:
+    """Whether a thread that is blocked in native code waits for other ranks or for its GPU, judging by its stack.
+
+    ``helpers`` are the stacks of the threads that may work on its behalf: autograd's, which run the backward pass on a
+    GPU, and Seamark's, which vote on snapshots and write checkpoints.
+    """
+    if not calls:
+        return False
+    innermost = calls[0]
+    if innermost.file.endswith(_BACKGROUND) or (_BACKWARD in innermost.file and helpers):
+        return bool(helpers) and all(map(waits_for_ranks, helpers))
+    is_native_wait = _NATIVE_WAIT.search(linecache.getline(innermost.file, innermost.line))
+    return bool(collective(calls) or _WAITS.search(innermost.file) or is_native_wait)
+
+
+def in_debugger(calls: Iterable[StackFrame]) -> bool:
+    """Whether a stack is that of a debugger or an embedded shell that waits for its user."""
+    return any((os.path.basename(call.file), call.function.rpartition(".")[2]) in _PROMPTS for call in calls)
 
 
 def dumped_threads(text: str) -> list[list[StackFrame]]:

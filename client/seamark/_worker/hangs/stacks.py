@@ -21,6 +21,7 @@ from collections.abc import Callable
 from types import FrameType
 
 from seamark._base.system_calls import memfd_create
+from seamark._torch import background
 from seamark._torch.distributed import last_collectives
 from seamark._worker.hangs.callstack import StackFrame, collective, in_users_code
 from seamark._worker.hangs.frames import main_frame
@@ -118,6 +119,17 @@ def in_collective() -> bool:
 def main_calls() -> list[StackFrame]:
     """Returns the main thread's stack frames, innermost first."""
     return _calls_of(main_frame())
+
+
+def helper_calls() -> list[list[StackFrame]]:
+    """Returns the stacks of the threads that work for the main thread now: autograd's, and busy ``Background`` ones."""
+    started = {thread.ident for thread in threading.enumerate() if not isinstance(thread, threading._DummyThread)}
+    found = []
+    for ident, frame in sys._current_frames().items():
+        calls = _calls_of(frame)
+        if ident not in started or any(call.file == background.__file__ for call in calls[1:]):
+            found.append(calls)
+    return found
 
 
 def _calls() -> list[tuple[threading.Thread | None, list[StackFrame]]]:

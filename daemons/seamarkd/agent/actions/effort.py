@@ -5,6 +5,9 @@ the driver spins until a collective completes, even if it never does. While nati
 spinning. In these cases page faults count instead, since a worker allocates memory while it loads a file. The worker
 itself reports when its main thread is in an infinite Python loop (``hangs/endless_loops.py``); then page faults are
 ignored too.
+
+`Effort` takes the slightest activity for work, because the wrapper interrupts an idle rank after a minute. Outside the
+wrapper an idle rank has ten minutes, so `Computing` can ignore NCCL's threads and a logger that samples metrics.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from seamark._base import marks
-from seamark._worker.hangs.thread_times import autograd_threads, spent, thread_times
+from seamark._worker.hangs.thread_times import TICK, autograd_threads, spent, thread_times
 from seamark._worker.progress import ProgressPage
 from seamarkd.agent.keeper.base.processes import stat_fields
 
@@ -31,6 +34,8 @@ LEAST_DISK = 65_536
 FAULT_RATE = 10
 LEAST_FAULTS = 100
 """Minimum number of page faults that count as work. A busy-waiting worker causes none."""
+COMPUTING_SHARE, COMPUTING_DISK_RATE, COMPUTING_FAULT_RATE = 0.1, 1 << 20, 1_000
+"""The fraction of one CPU, and the bytes and page faults per second, from which a rank outside the wrapper computes."""
 
 
 class Use(NamedTuple):
@@ -45,6 +50,8 @@ class Use(NamedTuple):
     faults: int
     """Page faults: new pages of memory."""
     waits_for_disk: bool
+    ended_children: float = 0.0
+    """CPU seconds used by child processes that have ended."""
 
 
 def works(seconds: float, before: Use, after: Use, spinning: Collection[int] = ()) -> bool:
@@ -65,6 +72,61 @@ def works(seconds: float, before: Use, after: Use, spinning: Collection[int] = (
     )
 
 
+def computes(seconds: float, before: Use, after: Use, spinning: Collection[int] = ()) -> bool:
+    """Whether a worker or its children used much of a CPU or a disk in ``seconds``. The arguments are as in `works`."""
+    threads = {thread: used for thread, used in after.threads.items() if thread not in spinning}
+    children = spent(before.children, after.children) + after.ended_children - before.ended_children
+    return (
+        spent(before.threads, threads) + children >= COMPUTING_SHARE * seconds
+        or (bool(spinning) and after.faults - before.faults >= COMPUTING_FAULT_RATE * seconds)
+        or after.disk - before.disk >= COMPUTING_DISK_RATE * seconds
+    )
+
+
+class Computing:
+    """Samples the resource usage of a stalled worker outside the wrapper, to tell whether it computes.
+
+    Attributes:
+        computes: the result for the latest window.
+    """
+
+    def __init__(self, pid: int, page: ProgressPage) -> None:
+        self._pid, self._page = pid, page
+        self._start: tuple[float, Use] | None = None
+        self._signs = self._turns = -1
+        self.computes = False
+
+    def reset(self) -> None:
+        """Forgets all samples, because the worker has made progress."""
+        self._start, self.computes = None, False
+
+    def has_worked(self, now: float, window: float) -> bool:
+        """Whether the worker has computed in the present window of ``window`` seconds. If so, a new window begins."""
+        page = self._page
+        is_locked, has_run_python = page.turns == self._turns, page.signs != self._signs
+        self._signs, self._turns = page.signs, page.turns
+        try:
+            use = _use_of(self._pid, page)
+        except OSError:
+            # It is unknown whether the worker is idle.
+            return True
+        spinning: Collection[int] = ()
+        if is_locked or (page.uses_gpu and not has_run_python):
+            spinning = use.threads.keys()
+        elif page.uses_gpu:
+            # NCCL and the network's libraries poll in threads without names.
+            spinning = use.threads.keys() - {self._pid, *autograd_threads(self._pid, use.threads)}
+        since, before = self._start or (now, use)
+        has_worked = computes(max(window, now - since), before, use, spinning)
+        if has_worked or now - since >= window:
+            self._start, self.computes = (now, use), has_worked
+        else:
+            # The time that a thread has spun must not count later, when it does something else.
+            spun = {thread: use.threads[thread] for thread in spinning}
+            self._start = since, before._replace(threads=before.threads | spun)
+        return has_worked
+
+
 class Effort:
     """Samples one worker's resource usage to tell whether the worker is active."""
 
@@ -83,7 +145,7 @@ class Effort:
         loops = not locked and page.moves == self._moves != 0
         self._signs, self._turns, self._moves = page.signs, page.turns, page.moves
         try:
-            use = self._look()
+            use = _use_of(self._pid, page)
         except OSError:
             # It is unknown whether the worker is idle.
             return True
@@ -105,17 +167,20 @@ class Effort:
         self._before, self._since = use, now
         return True
 
-    def _look(self) -> Use:
-        threads, waits_for_disk = thread_times(self._pid, {self._page.monitor})
-        mark = marks.mark_on(self._pid)
-        children: dict[int, float] = {}
-        for pid, other in marks.marked().items() if mark else ():
-            if other == mark and pid != self._pid:
-                with contextlib.suppress(OSError):
-                    times, waits = thread_times(pid)
-                    children |= times
-                    waits_for_disk = waits_for_disk or waits
-        return Use(threads, children, _disk(self._pid), int(stat_fields(self._pid)[7]), waits_for_disk)
+
+def _use_of(worker: int, page: ProgressPage) -> Use:
+    threads, waits_for_disk = thread_times(worker, {page.monitor})
+    mark = marks.mark_on(worker)
+    children: dict[int, float] = {}
+    for pid, other in marks.marked().items() if mark else ():
+        if other == mark and pid != worker:
+            with contextlib.suppress(OSError):
+                times, waits = thread_times(pid)
+                children |= times
+                waits_for_disk = waits_for_disk or waits
+    fields = stat_fields(worker)
+    ended_children = (int(fields[13]) + int(fields[14])) * TICK
+    return Use(threads, children, _disk(worker), int(fields[7]), waits_for_disk, ended_children)
 
 
 def _disk(pid: int) -> int:

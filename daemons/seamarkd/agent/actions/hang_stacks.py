@@ -22,13 +22,13 @@ from typing import Any, NamedTuple
 from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark._base.proc import stat_fields
 from seamark._worker.hangs.callstack import collective, dumped_threads, in_users_code
-from seamark._worker.progress import Phase, ProgressPage
+from seamark._worker.progress import Activity, Phase, ProgressPage
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
 from seamarkd.agent.actions.launched_ranks import LaunchedRanks
-from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
+from seamarkd.agent.actions.worker_watch import LOCKED_AFTER, Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToWorker
-from seamarkd.agent.rules.hang import Verdict
+from seamarkd.agent.rules.hang import STOPPED_TIMEOUT, Verdict, stopped_timeout
 from seamarkd.agent.rules.signals import handles
 from seamarkd.common.counts import counted
 
@@ -36,8 +36,6 @@ log = logging.getLogger(__name__)
 
 PATIENCE = 0.3
 DUMP_TIMEOUT = 0.2
-LOCKED_AFTER = 2.0
-"""Seconds without activity after which the worker's monitor thread, which runs once a second, counts as blocked."""
 LOOK_AGAIN = 0.002
 PAUSE = 0.02
 """Seconds without new output after which a stack dump counts as complete."""
@@ -54,6 +52,10 @@ class HangFinder:
         core: the agent's rules.
         perform: carries out their effects.
         spawn: starts background work.
+
+    Attributes:
+        coordinator_judges: whether the coordinator decides from stall reports if a job outside the wrapper hangs.
+            Otherwise such a job is restarted once all its ranks have been idle for their wait timeout.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class HangFinder:
         spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
         self._core, self._perform, self._spawn = core, perform, spawn
+        self.coordinator_judges = False
         self._silent: dict[str, tuple[int, float]] = {}
         """For each worker that has not reacted to a hang: its monitor thread's loop count, and when that changed."""
 
@@ -72,12 +75,20 @@ class HangFinder:
         """Checks one worker and interrupts or terminates it if it hangs. Call this a few times per second."""
         now = time.monotonic()
         sessions = self._core.sessions
-        hang = watch.look(now, sessions.failed_iteration(job)) or (launched.look(now) if launched else None)
-        found = self._core.node.find(job, incarnation)
+        found, page, if_stopped = self._core.node.find(job, incarnation), watch.page, STOPPED_TIMEOUT
+        if found is not None:
+            # A script that reports its steps by itself has replica groups or a RankMonitorClient.
+            is_replaced_alone = found[0].wrapped or found[0].spec.independent or (page.pings > 0 and not page.tracked)
+            if_stopped = stopped_timeout(found[0].spec, replaces_one_rank=is_replaced_alone)
+        hang = watch.look(now, sessions.failed_iteration(job), if_stopped)
+        hang = hang or (launched.look(now, if_stopped) if launched else None)
         name = found[1].member if found else f"process {pid}"
         if hang is not None and hang.iteration < 0 and found and found[0].spec.independent:
             # No other rank waits for this one, and it can't restart in process.
             hang = Hang(hang.iteration, Verdict("hard", hang.verdict.text), 0.0)
+        is_observed = (launched.page if launched else page).activity is not Activity.UNOBSERVED
+        if hang is not None and hang.verdict.kind == "idle" and is_observed and self.coordinator_judges:
+            hang = None
         if hang is not None and hang.verdict.kind in ("hard", "stopped"):
             log.warning("job %s: %s: %s", job, name, hang.verdict.text)
             self._spawn(self._end(job, incarnation, pid, watch.page, hang, launched))
@@ -86,7 +97,6 @@ class HangFinder:
                 # An idle rank may only wait for another one: not worth a warning.
                 log.warning("job %s: %s: %s", job, name, hang.verdict.text)
             self._perform(self._core.workers.hangs(now, job, incarnation, *hang))
-        page = watch.page
         if page.phase is Phase.WORKING and sessions.unexplained(job, incarnation, page.watched_iteration):
             turns, since = self._silent.get(incarnation, (-1, now))
             self._silent[incarnation] = turns, since = page.turns, since if page.turns == turns else now

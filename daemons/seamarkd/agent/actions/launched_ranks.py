@@ -19,6 +19,7 @@ from seamark._base.marks import mark_on, marked
 from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._worker.progress import ListedRank, ProgressPage
+from seamark.protocol.messages import Stall
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.host.open_checkpoints import being_written
 from seamarkd.agent.host.processes import exit_status
@@ -76,11 +77,16 @@ class LaunchedRanks:
         is_in_loop = any(rank.watch.page.in_plain_loop for rank in self._ranks.values())
         return bool(self.failure or is_in_loop) if self._had_ranks else None
 
-    def look(self, now: float) -> Hang | None:
+    def stalls(self) -> list[Stall]:
+        """Describes all living ranks as of the last `look`, if one of them is stalled. Otherwise the list is empty."""
+        found = {rank.listed.rank: rank.watch.stall(rank.listed.rank) for rank in self.living()}
+        return [stall or Stall(rank) for rank, stall in found.items()] if any(found.values()) else []
+
+    def look(self, now: float, stopped_timeout: float) -> Hang | None:
         """Returns a ``Hang`` if the launched ranks hang, otherwise None. Call this a few times per second."""
         living = self.living()
         for rank in living:
-            if (hang := rank.watch.look(now, -1)) is None:
+            if (hang := rank.watch.look(now, -1, stopped_timeout)) is None:
                 continue
             if hang.verdict.kind != "idle":
                 text = f"rank {rank.listed.rank}: {hang.verdict.text}"

@@ -12,10 +12,10 @@ from seamark._base.environment import AUTO_RESUME, COMMAND
 from seamark._base.passwords import without_passwords
 from seamark._worker.progress import ProgressPage
 from seamark.protocol.legacy import worker_report
-from seamark.protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, StepTime, Welcome
+from seamark.protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.launched_ranks import unreached_program
-from seamarkd.agent.actions.running_jobs import AgentContext, WorkerProcess
+from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess
 from seamarkd.agent.rules.effects import ToCoordinator
 
 PROGRESS_INTERVAL = 1.0
@@ -56,16 +56,29 @@ class ProgressReader:
             times = {member: new for member, page in pages.items() if (new := self._new_times(page))}
             snapshots = next(filter(None, map(self._new_snapshots, pages.values())), None)
             rests = bool(pages) and all(page.is_between_loops for page in pages.values())
-            has_changed = (tracked, rests) != (running.tracked, running.is_between_loops)
-            if (steps, checkpoints) != running.steps or has_changed or times or snapshots:
+            stalls = self._stalls(name, running)
+            told = running.tracked, running.is_between_loops, running.has_stalls
+            has_changed = (tracked, rests, bool(stalls)) != told
+            if (steps, checkpoints) != running.steps or has_changed or times or snapshots or stalls:
+                running.has_stalls = bool(stalls)
                 if any(pings and pings != running.steps[0].get(member) for member, pings in steps.items()):
                     running.stepped_at = time.monotonic()
                 running.steps, running.tracked, running.is_between_loops = (steps, checkpoints), tracked, rests
                 saving = {member: page.saving_ms / 1_000 for member, page in pages.items() if page.saving_ms}
                 committed = {member: page.step for member, page in pages.items() if page.step}
                 report = JobProgress(name, steps, checkpoints, saving=saving, committed=committed, tracked=tracked)
-                self._tell(replace(report, times=times, snapshots=snapshots, between_loops=rests))
+                self._tell(replace(report, times=times, snapshots=snapshots, between_loops=rests, stalls=stalls))
         return PROGRESS_INTERVAL
+
+    def _stalls(self, job: str, running: RunningJob) -> dict[str, list[Stall]]:
+        """Returns what the ranks of each stalled worker do. An independent rank is judged by this agent alone."""
+        known, found = self._node.jobs.get(job), {}
+        for worker in running.workers.values() if known and not known.spec.independent else ():
+            member = worker.handle.process.slot
+            own = worker.watch.stall(int(member.rpartition("/")[2]))
+            if stalls := worker.launched.stalls() or ([own] if own else []):
+                found[member] = stalls
+        return found
 
     def _new_times(self, page: ProgressPage) -> list[StepTime]:
         self._timed[page], times = page.step_times(self._timed.get(page, 0))
@@ -92,7 +105,10 @@ class ProgressReader:
 
         A job may have lost ranks together with the previous head node.
         """
-        for name, running in self._jobs.items() if isinstance(message, Welcome) else ():
+        if not isinstance(message, Welcome):
+            return
+        self._finder.coordinator_judges = message.tell_stalls
+        for name, running in self._jobs.items():
             if running.stepped_at is not None:
                 self._tell(JobProgress(name, {}, {}, stepped_ago=time.monotonic() - running.stepped_at))
 

@@ -95,6 +95,8 @@ class RunningJob(Struct):
     """The coordinator was told that a worker uses ``seamark.track``."""
     is_between_loops: bool = False
     """The coordinator was told that no worker is in a training loop."""
+    has_stalls: bool = False
+    """The coordinator was told that a rank is stalled."""
     was_tracked: bool = False
     """Whether a worker that has exited used ``seamark.track``."""
     is_interrupted: bool = False

@@ -5,14 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from seamark._worker.progress import Phase, ProgressPage, Timeouts
+from msgspec.structs import replace
+
+from seamark._worker.progress import Activity, Phase, ProgressPage, Timeouts
+from seamark.protocol.messages import IN_DEBUGGER, STOPPED, Stall
 from seamarkd.agent.actions.death_watch import DeathWatch, How
-from seamarkd.agent.actions.effort import Effort
-from seamarkd.agent.rules.hang import AttemptWatch, HangWatch, Reading, Verdict
+from seamarkd.agent.actions.effort import Computing, Effort
+from seamarkd.agent.rules.hang import STOPPED_TIMEOUT, AttemptWatch, HangWatch, Reading, Verdict
 
 EFFORT_PARTS = 20
 SHORTEST = 0.5
 """Minimum seconds between samples of a worker's resource usage, which cost more than reading its progress page."""
+LONGEST_WINDOW = 30.0
+"""The most seconds over which the resource usage of a rank outside the wrapper is averaged."""
+LOCKED_AFTER = 2.0
+"""Seconds without activity after which the worker's monitor thread, which runs once a second, counts as blocked."""
+UNKNOWN_LINE = "an unknown line (native code holds the GIL)"
 GRACE = 5.0
 """Default seconds between SIGTERM and SIGKILL, used if the worker has not set a grace period."""
 
@@ -63,25 +71,54 @@ class WorkerWatch:
         self._attempt = AttemptWatch(attempt_timeout)
         self._death = DeathWatch(pid, pidfd, page, dying)
         self._effort = Effort(pid, page)
+        self._computing = Computing(pid, page)
         self._look_at_effort = 0.0
-        self._pings = -1
+        self._pings = self._advances = -1
+        self._turn = (-1, 0.0)
+        """The turn count of the worker's monitor thread, and when it last changed."""
+        self._is_locked = False
 
     def arm(self) -> None:
         """Starts monitoring the canary threads currently listed in the worker's progress page."""
         self._death.arm()
 
-    def look(self, now: float, given_up: int) -> Hang | None:
+    def look(self, now: float, given_up: int, stopped_timeout: float = STOPPED_TIMEOUT) -> Hang | None:
         """Returns a ``Hang`` if the worker hangs, otherwise None. Call this a few times per second.
 
         Args:
             now: the monotonic time in seconds.
             given_up: the last iteration that the job has aborted.
+            stopped_timeout: how long the worker may be stopped by a signal; 0.0 for no limit.
         """
-        state = self._death.state
-        worked = self._worked(now, self.page.timeouts)
-        reading = Reading.of(self.page, stopped=state == b"T", traced=state == b"t", worked=worked, given_up=given_up)
-        verdict = self._hang.look(now, reading) or self._attempt.look(now, self.page.in_hand)
+        state, page = self._death.state, self.page
+        is_observed = page.activity is not Activity.UNOBSERVED
+        worked = self._computed(now, page.timeouts) if is_observed else self._worked(now, page.timeouts)
+        reading = Reading.of(page, stopped=state == b"T", traced=state == b"t", worked=worked, given_up=given_up)
+        activity = self._activity(now, reading.activity, state)
+        reading = reading._replace(activity=activity, stopped_timeout=stopped_timeout)
+        verdict = self._hang.look(now, reading) or self._attempt.look(now, page.in_hand)
         return Hang(reading.iteration, verdict, reading.timeouts.grace or GRACE) if verdict is not None else None
+
+    def stall(self, rank: int) -> Stall | None:
+        """Describes what the worker did at the last `look`, if it made no progress and runs outside the wrapper."""
+        stall = self._hang.stall(rank, self.page.line, computes=self._computing.computes)
+        if stall is None or not self._is_locked or stall.activity == IN_DEBUGGER:
+            return stall
+        # The signal that would show the line may crash a healthy process (``hang_stacks.py``).
+        return replace(stall, line="" if stall.activity == STOPPED else UNKNOWN_LINE)
+
+    def _activity(self, now: float, observed: Activity, state: bytes) -> Activity:
+        """Corrects the worker's own observation, which is out of date while none of its threads can run Python."""
+        if self.page.turns != self._turn[0]:
+            self._turn = self.page.turns, now
+        self._is_locked = now - self._turn[1] >= LOCKED_AFTER
+        if observed is Activity.UNOBSERVED or (not self._is_locked and state != b"t"):
+            return observed
+        if state == b"t" or observed is Activity.DEBUGGER:
+            return Activity.DEBUGGER
+        # ``Tensor.item()`` holds the GIL while the driver spins until the GPU is done.
+        waits_for_gpu = self.page.uses_gpu and state == b"R" and not self._computing.computes
+        return Activity.COLLECTIVE if waits_for_gpu else Activity.ELSEWHERE
 
     def _worked(self, now: float, limits: Timeouts) -> bool:
         pings, self._pings = self._pings, self.page.pings
@@ -90,6 +127,18 @@ class WorkerWatch:
         self._look_at_effort = now + max(SHORTEST, limits.idle / EFFORT_PARTS)
         # A worker that takes steps works: no need to look further.
         return pings == self._pings and self._effort.has_worked(now)
+
+    def _computed(self, now: float, limits: Timeouts) -> bool:
+        before, (self._pings, self._advances) = (self._pings, self._advances), (self.page.pings, self.page.advances)
+        interval = max(SHORTEST, limits.shortest / EFFORT_PARTS)
+        if before != (self._pings, self._advances):
+            self._computing.reset()
+            self._look_at_effort = now + interval
+        if now < self._look_at_effort:
+            return False
+        self._look_at_effort = now + interval
+        window = min(LONGEST_WINDOW, limits.idle / EFFORT_PARTS or LONGEST_WINDOW)
+        return self._computing.has_worked(now, max(interval, window))
 
     def close(self) -> None:
         """Stops monitoring the worker and closes its progress page."""

@@ -4,17 +4,22 @@ By default a job hangs when none of its ranks makes progress: takes steps or sho
 rank without progress proves nothing, because it may wait for a rank on another node. So each agent reports its idle
 ranks, and the lighthouse acts once all ranks are idle (``seamarkd.lighthouse.hang``). Timeouts that the user sets apply
 to each rank individually.
+
+Outside the restart wrapper a restart is expensive. There the agent only describes what a stalled rank does
+(`HangWatch.stall`), and the coordinator decides (``seamarkd.coordinator.model.waits``).
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from seamark._worker.progress import InHand, OpenSection, Phase, ProgressPage, Timeouts
-from seamark.protocol.messages import JobSpec
+from seamark._base import environment
+from seamark._worker.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
+from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.detectors import NO_RANK_WORKS
 
@@ -24,7 +29,12 @@ SHORTEST = 1.25
 """Minimum seconds for which an ``idle`` verdict is valid. Agents check twice per second."""
 
 STOPPED_TIMEOUT = 0.5
-"""Seconds that a worker may be stopped by a signal (state T). A worker that a debugger holds is left alone."""
+"""Seconds that a worker may be stopped by a signal (state T), if the others can go on without a restart of all.
+
+A worker that a debugger holds is left alone.
+"""
+REPORTED_AFTER = 0.1
+"""The fraction of a rank's shortest timeout after which its stall is reported to the coordinator."""
 UNEVEN = 0.02
 """Tolerance in seconds for polling jitter: if one check is late, the next follows sooner."""
 PAUSE = 1.0
@@ -151,6 +161,12 @@ class Reading(NamedTuple):
     """Whether the worker is writing a Seamark checkpoint."""
     is_patient: bool = False
     """Whether the worker's step has reached a potentially slow line, so that the longer idle timeout applies."""
+    activity: Activity = Activity.UNOBSERVED
+    """What the main thread does, if the worker is in a training loop outside the wrapper."""
+    advances: int = 0
+    last_section: int = 0
+    stopped_timeout: float = STOPPED_TIMEOUT
+    """How long the worker may be stopped by a signal before it is killed; 0.0 for no limit."""
 
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:
@@ -170,6 +186,9 @@ class Reading(NamedTuple):
             given_up=given_up,
             is_writing=page.is_writing,
             is_patient=is_patient,
+            activity=page.activity,
+            advances=page.advances,
+            last_section=page.last_section,
         )
 
 
@@ -192,6 +211,8 @@ class HangWatch:
         self._in_section: defaultdict[str, Observed] = defaultdict(Observed)
         self._had_section = False
         self._stopped: float | None = None
+        self._activity_since = 0.0
+        """Since when the worker has had its present activity without any progress."""
         self._given: tuple[Verdict | None, int, float] = (None, -1, 0.0)
         """The last verdict, for which iteration, and when."""
 
@@ -216,18 +237,48 @@ class HangWatch:
         self._given = (verdict, reading.iteration, now)
         return verdict
 
+    def stall(self, rank: int, line: str, *, computes: bool) -> Stall | None:
+        """Describes the worker as of the last `look`. Returns None if it makes progress, or nothing is known about it.
+
+        Args:
+            rank, line: the rank, and the line at which it was last observed.
+            computes: whether the worker or its children have recently used much of a CPU or a disk.
+        """
+        now, reading = self._looked, self._last
+        if reading is None:
+            return None
+        if reading.activity is Activity.UNOBSERVED:
+            return None if self._stopped is None else Stall(rank, STOPPED, now - self._stopped)
+        limits, in_activity = reading.timeouts, now - self._activity_since
+        seconds, idle, activity = now - self._ping, now - self._work, COMPUTES if computes else ELSEWHERE
+        if reading.activity is Activity.DEBUGGER:
+            seconds, activity = in_activity, IN_DEBUGGER
+        elif reading.stopped:
+            activity = STOPPED
+        elif reading.is_writing:
+            return None
+        elif reading.activity is Activity.COLLECTIVE:
+            idle, activity = in_activity, IN_COLLECTIVE
+        if seconds < REPORTED_AFTER * limits.shortest:
+            return None
+        step_timeout = 0.0 if reading.pings == reading.pings_before else limits.stepless
+        return Stall(rank, activity, seconds, idle, line, limits.deadlock, limits.idle, step_timeout)
+
     def _run_clocks(self, now: float, reading: Reading) -> None:
         last, paused = self._last, now - self._looked if self._looked >= 0 else 0.0
         self._last, self._looked = reading, now
-        if paused > PAUSE or reading.traced:
+        if paused > PAUSE or reading.traced or reading.activity is Activity.DEBUGGER:
             self._leave_out(paused)
             self._given_up = None
             self._opened = {number: at + paused for number, at in self._opened.items()}
             self._stopped = None
+            self._activity_since += paused if paused > PAUSE else 0.0
         elif reading.is_writing:
             # The clocks only stand still. If they began again, a thread that saves often would hide a hang for ever.
             self._leave_out(paused)
             self._written += paused
+            self._activity_since += paused
+        pinged = self._ping
         fresh = last is None or (last.phase, last.iteration) != (reading.phase, reading.iteration)
         if fresh or reading.pings_before != getattr(last, "pings_before", -1):
             self._sign = self._ping = self._work = self._outside = now
@@ -240,18 +291,24 @@ class HangWatch:
                 self._pings.add(now - self._ping + self._written)
             self._ping = self._sign = self._work = now
             self._written = 0.0
-        if reading.worked:
+        if last is not None and reading.advances != last.advances:
+            self._ping = self._work = now
+        if reading.worked and reading.activity is not Activity.COLLECTIVE:
             self._work = now
         if not 0 <= reading.iteration <= reading.given_up:
             self._given_up = None
         elif self._given_up is None:
             self._given_up = now
-        if reading.sections or not self._had_section:
+        # A section may have begun and ended since the last look.
+        is_in_section = bool(reading.sections) or reading.last_section != (0 if last is None else last.last_section)
+        if is_in_section or not self._had_section:
             self._outside = now
-        self._had_section = self._had_section or bool(reading.sections)
+        self._had_section = self._had_section or bool(reading.sections or reading.last_section)
         if any(section.timeout for section in reading.sections):
             # A section with its own timeout is exempt from the general ones.
             self._sign = self._ping = self._work = now
+        if self._ping != pinged or last is None or reading.activity != last.activity:
+            self._activity_since = now
         open_now = {section.number: section.name for section in reading.sections}
         for number, name in self._names.items():
             if number not in open_now and not fresh:
@@ -270,8 +327,8 @@ class HangWatch:
             self._given_up += seconds
 
     def _judge(self, now: float, reading: Reading) -> Verdict | None:
-        if self._stopped is not None and now - self._stopped >= STOPPED_TIMEOUT - UNEVEN:
-            return Verdict("stopped", f"stopped by a signal for more than {STOPPED_TIMEOUT:g} s")
+        if self._stopped is not None and 0 < reading.stopped_timeout <= now - self._stopped + UNEVEN:
+            return Verdict("stopped", f"stopped by a signal for more than {reading.stopped_timeout:g} s")
         if reading.phase is not Phase.WORKING:
             return None
         limits = reading.timeouts
@@ -310,6 +367,18 @@ class HangWatch:
     def _limit_of(self, section: OpenSection, safety: float) -> float:
         known = self._in_section.get(section.name)
         return known.limit(safety, section.timeout) if known else section.timeout
+
+
+def stopped_timeout(spec: JobSpec, *, replaces_one_rank: bool) -> float:
+    """For how many seconds a worker of this job may be stopped by a signal before it is killed; 0.0 is no limit.
+
+    ``replaces_one_rank`` says whether the job survives a kill without a restart of all workers, as with the wrapper,
+    replica groups or shards. Otherwise a stopped rank is treated like any other rank that waits.
+    """
+    with contextlib.suppress(ValueError):
+        if (seconds := environment.timeout_setting(spec.env, environment.STOPPED_TIMEOUT)) is not None:
+            return seconds
+    return STOPPED_TIMEOUT if replaces_one_rank else 0.0
 
 
 def attempt_timeout(spec: JobSpec) -> float:

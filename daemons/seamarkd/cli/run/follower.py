@@ -26,6 +26,7 @@ from seamark._base.timers import next_beat
 from seamark.protocol.codec import ProtocolError
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
+    SILENT_HOST,
     CoordinatorStatus,
     FollowJob,
     Incidents,
@@ -120,6 +121,8 @@ class Follower:
         self._pids: dict[str, int] = {}
         """The last pid that was printed for each member."""
         self._warnings: set[str] = set()
+        self._stalled_at: tuple[int, int] | None = None
+        """The generation and the step of a stall that was printed, until the job has got past it."""
         self._generation: int | None = None
         self._restart_line = ""
         """The sentence that was printed during the present restart of all workers."""
@@ -313,7 +316,14 @@ class Follower:
 
     def _show_warnings(self, status: JobStatus) -> None:
         """Prints each warning when it first applies. Lack of snapshot memory is omitted, as the ranks report it."""
-        present = warnings(replace(status, protection=None))
+        # Outside the wrapper the ranks say why they make no step, and an evaluation is worth no warning.
+        still_for = 0.0 if status.tracked and status.iteration < 0 else status.still_for
+        present = warnings(replace(status, protection=None, still_for=still_for))
+        if status.wait is not None and status.wait.kind != SILENT_HOST:
+            self._stalled_at = status.generation, status.step
+        elif self._stalled_at is not None and self._stalled_at != (status.generation, status.step):
+            self._print(of_job(status, "makes progress again") if self._stalled_at[0] == status.generation else "")
+            self._stalled_at = None
         for key in present.keys() - self._warnings:
             self._print(styled((f"warning: {present[key]}", "yellow")))
         self._warnings = set(present)

@@ -12,7 +12,6 @@ import seamark
 from seamark._worker import running_calls
 from seamark._worker.interrupt import DEFAULT_SIGNAL
 from seamark._worker.running_calls import current_call, watched
-from seamark._worker.unwrapped_loops import timeouts_from
 
 
 @pytest.fixture(autouse=True)
@@ -48,16 +47,3 @@ def test_a_running_function_has_its_own_call_and_places_rise_in_the_order_of_the
 def test_restarts_of_all_processes_count(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(variable, "3")
     assert current_call().restarts == 3
-
-
-def test_the_timeouts_are_those_of_the_wrapper_unless_the_environment_sets_others() -> None:
-    assert timeouts_from({}) == seamark.Wrapper().timeouts
-    changed = timeouts_from({"SEAMARK_IDLE_TIMEOUT": "300", "SEAMARK_STEP_TIMEOUT": "none"})
-    assert (changed.idle, changed.stepless) == (300.0, 0.0)
-    assert timeouts_from({"SEAMARK_IDLE_TIMEOUT": "None"}).idle == 0.0
-
-
-@pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "5min"])
-def test_a_timeout_that_is_not_valid_is_refused_by_name(text: str) -> None:
-    with pytest.raises(ValueError, match=f"SEAMARK_IDLE_TIMEOUT={text} is not a valid timeout"):
-        timeouts_from({"SEAMARK_IDLE_TIMEOUT": text})

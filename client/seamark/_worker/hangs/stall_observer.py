@@ -1,0 +1,118 @@
+"""Tells the agent what a rank outside the wrapper does while it completes no step.
+
+The thread that talks to the agent looks at the rank about once a second. As long as steps follow each other it only
+measures them. After a few seconds without one, it writes to the progress page whether batches, forward passes or
+collectives go on, at which line the main thread is, and whether it waits for other ranks or for a debugger's user.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import suppress
+
+from seamark._torch import gpu
+from seamark._torch.distributed import collectives_issued, given_group_timeout
+from seamark._torch.work_counts import ForwardProbe, batches_taken
+from seamark._worker.hangs.callstack import StackFrame, in_debugger, in_users_code, waits_for_ranks
+from seamark._worker.hangs.stacks import helper_calls, main_calls
+from seamark._worker.hangs.stall_timeouts import PAUSES, StallSettings, stall_timeouts
+from seamark._worker.hangs.thread_times import name_gloo_threads, thread_times
+from seamark._worker.progress import Activity, ProgressPage, Timeouts
+
+OBSERVED_AFTER, PROBED_AFTER = 1 / 30, 1 / 4
+"""The fractions of the shortest timeout after which a stall is observed, and after which forward passes are, too."""
+LONGEST_TURN = 3.0
+"""The most seconds that count between two looks. A longer gap means that the process was stopped, which is no pause."""
+ASLEEP_SHARE = 0.01
+"""The fraction of one CPU below which the main thread counts as asleep."""
+
+
+class StallObserver:
+    """Publishes the timeouts and the activity of one rank on its progress page."""
+
+    def __init__(self, page: ProgressPage, settings: StallSettings) -> None:
+        self._page, self._settings = page, settings
+        self._forward = ForwardProbe()
+        self._group_timeout = 0.0
+        self._published = Timeouts()
+        self._looked_at: float | None = None
+        self._pings = self._signs = -1
+        self._in_step = self._in_pause = 0.0
+        """The seconds since the last step, and since the last progress of any kind."""
+        self._counts: tuple[int, int, int] | None = None
+        self._main_seconds = 0.0
+
+    def begin(self) -> None:
+        """Publishes the timeouts of a loop that starts now."""
+        self._looked_at, self._pings, self._counts = None, self._page.pings, None
+        self._in_step = self._in_pause = 0.0
+        self._group_timeout = given_group_timeout()
+        self._page.timeouts = self._published = self._timeouts()
+        self._page.describe(Activity.ELSEWHERE, "")
+
+    def rest(self) -> None:
+        """Removes the hook on forward passes. Call it instead of `look` while no loop runs."""
+        self._forward.disarm()
+
+    def look(self, now: float) -> None:
+        """Observes the rank once. Call it at regular intervals while the loop runs."""
+        page = self._page
+        turn = 0.0 if self._looked_at is None else min(now - self._looked_at, LONGEST_TURN)
+        signs, self._signs, self._looked_at = self._signs, page.signs, now
+        if page.activity is not Activity.DEBUGGER:
+            self._in_step, self._in_pause = self._in_step + turn, self._in_pause + turn
+        if (pings := page.pings) != self._pings:
+            PAUSES.add_step(self._in_step / (pings - self._pings))
+            self._pings, self._in_step, self._counts = pings, 0.0, None
+            self._end_pause()
+            page.describe(Activity.ELSEWHERE, "")
+        elif self._in_step >= OBSERVED_AFTER * page.timeouts.shortest:
+            # The script may destroy its process groups or its working directory at any moment.
+            with suppress(OSError, RuntimeError):
+                self._observe(turn, has_run_python=signs != self._signs)
+        # If the loop has just ended, the page may have the timeouts of a wrapped function.
+        if (timeouts := self._timeouts()) != self._published and page.in_plain_loop:
+            page.timeouts = self._published = timeouts
+
+    def _end_pause(self) -> None:
+        PAUSES.add_pause(self._in_pause)
+        self._in_pause = 0.0
+        self._forward.disarm()
+
+    def _timeouts(self) -> Timeouts:
+        return stall_timeouts(self._settings, PAUSES, self._group_timeout, uses_gpu=gpu.is_used())
+
+    def _observe(self, turn: float, *, has_run_python: bool) -> None:
+        before, self._counts = self._counts, (batches_taken(), collectives_issued(), self._forward.passes)
+        if before is None:
+            name_gloo_threads()
+        elif before != self._counts:
+            self._page.advances += 1
+            self._end_pause()
+        elif self._in_pause >= PROBED_AFTER * self._page.timeouts.shortest:
+            self._forward.arm()
+        calls, helpers = main_calls(), helper_calls()
+        is_asleep = self._is_asleep(turn)
+        if in_debugger(calls) or any(map(in_debugger, helpers)):
+            activity = Activity.DEBUGGER
+        elif has_run_python:
+            activity = Activity.ELSEWHERE
+        elif gpu.is_used():
+            # The driver spins while it waits, so CPU time says nothing here.
+            activity = Activity.COLLECTIVE if waits_for_ranks(calls, helpers) or gpu.is_busy() else Activity.ELSEWHERE
+        else:
+            activity = Activity.COLLECTIVE if is_asleep and waits_for_ranks(calls, helpers) else Activity.ELSEWHERE
+        self._page.describe(activity, _line(calls))
+
+    def _is_asleep(self, turn: float) -> bool:
+        """Whether the main thread has slept since the last call, ``turn`` seconds ago."""
+        times, _ = thread_times(os.getpid())
+        before, self._main_seconds = self._main_seconds, times.get(threading.main_thread().native_id or 0, 0.0)
+        return self._main_seconds - before <= ASLEEP_SHARE * turn
+
+
+def _line(calls: list[StackFrame]) -> str:
+    with suppress(OSError, IndexError):
+        return in_users_code(calls)[0].told(os.getcwd())
+    return ""
