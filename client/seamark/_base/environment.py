@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -109,6 +110,9 @@ DEFAULT_SAVE_TIMEOUT = 30.0
 SAVE_PERIODS = 10
 """The maximum number of timeout periods for an emergency checkpoint, provided that it writes data in each period."""
 LONGEST_SAVE_TIMEOUT = 86_400.0
+OUTAGE_TIMEOUT = "SEAMARK_OUTAGE_TIMEOUT"
+"""User setting: the seconds for which a job that has trained retries errors of the network or of storage."""
+DEFAULT_OUTAGE_TIMEOUT = 900.0
 PLAIN_LOOP_ROUTE = "#loops"
 """The suffix after the incarnation in the identity of a worker's socket for loops outside of the wrapper."""
 RESTART_ALL_EXIT_CODE = 119
@@ -154,6 +158,19 @@ def save_timeout(environ: Mapping[str, str]) -> float:
     with contextlib.suppress(ValueError):
         return parse_save_timeout(environ.get(SAVE_TIMEOUT, ""))
     return DEFAULT_SAVE_TIMEOUT
+
+
+def outage_timeout(environ: Mapping[str, str]) -> float:
+    """Returns the outage timeout in seconds from ``environ``, infinite for ``none``. Raises a ValueError if invalid."""
+    text = environ.get(OUTAGE_TIMEOUT, "").strip()
+    if text.lower() == "none":
+        return math.inf
+    with contextlib.suppress(ValueError):
+        if 0 <= (seconds := float(text or DEFAULT_OUTAGE_TIMEOUT)) < 1e9:
+            return seconds
+    raise ValueError(
+        f"{OUTAGE_TIMEOUT}={text} is not a valid timeout: set it to seconds, to 0 to wait for no outage, or to none"
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ Communication with the agent: ``agent_client``, ``session``, ``notices``, ``call
 Progress and failure detection: ``progress``, ``progress_signs``, ``step_hooks``, ``compute_time``, ``timeouts``,
 ``calculated_timeouts``, ``canaries`` and ``hangs``.
 
-Handling of errors and signals: ``interrupt``, ``fence``, ``frameworks``, ``error_report``, ``hook_errors``,
-``preemption`` and ``script_handlers``.
+Handling of errors and signals: ``interrupt``, ``fence``, ``frameworks``, ``error_report``, ``outage_report``,
+``hook_errors``, ``preemption`` and ``script_handlers``.
 
 Snapshot memory and limits: ``host_memory`` and ``state_settings``.
 

@@ -114,6 +114,11 @@ def report_last_save(directory: str | Path, step: int, finished: int) -> None:
     _send_save(training=_name(directory), saves=step, finished=finished)
 
 
+def report_outage(error: str, earlier_state: str) -> None:
+    """Reports that ``error``, which comes from an outage, ends this process. See ``OutageReport``."""
+    hand_over(legacy.worker_report, save={"outage": _sendable(error), "earlier_state": _name(earlier_state)})
+
+
 def _name(directory: str | Path | None) -> str:
     return _sendable(urls.absolute(directory)) if directory else ""
 

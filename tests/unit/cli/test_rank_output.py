@@ -170,6 +170,14 @@ def test_a_traceback_is_printed_once_wherever_a_read_cuts_it() -> None:
         assert tracebacks.has_shown("NameError: g")
 
 
+def test_a_traceback_with_another_message_is_shortened_to_that_message() -> None:
+    tracebacks = Tracebacks()
+    other_class = RAISED.replace(b"NameError", b"KeyError")
+    shown, _ = tracebacks.split(RAISED + b"Original " + RAISED.replace(b": g", b": h") + other_class)
+    assert shown == RAISED + b"NameError: h (traceback as above)\n" + other_class
+    assert tracebacks.has_shown("NameError: h")
+
+
 def test_the_traceback_of_a_bad_step_is_left_out() -> None:
     calls = b'[rank1]: Traceback (most recent call last):\n[rank1]:   File "t.py", line 3, in <module>\n'
     error = b"[rank1]: seamark.snapshots.verdicts.BadStep: step 3 has put NaN or inf into w\n"

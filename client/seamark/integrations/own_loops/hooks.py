@@ -19,11 +19,12 @@ from types import CodeType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from seamark._base.after_import import AfterImport
-from seamark._base.environment import STARTUP_DIRECTORY, WORKER
+from seamark._base.environment import COMMAND, STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import HOOKED_FILES, SEAMARK, is_users_file
-from seamark._worker import script_handlers
+from seamark._worker import launched, script_handlers
 from seamark._worker.hook_errors import contained
+from seamark._worker.outage_report import report_if_outage
 from seamark._worker.step_hooks import timed
 from seamark.integrations._core.seeding import adopt_seed
 from seamark.integrations.own_loops import original_code, packages
@@ -168,15 +169,24 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
         if not isinstance(error, SystemExit) or error.code:
             RUN.is_unfinished = True
             _hide_own_frames()
+            # A script may go on after one of its helper programs has failed.
+            if RUN.trainings or RUN.saved or COMMAND in os.environ or not launched.is_below_launcher():
+                _report_if_outage(error)
             raise
     if code := RUN.exit_code():
         sys.exit(code)
 
 
+def _report_if_outage(error: BaseException) -> None:
+    if RUN.pid == os.getpid():
+        is_resumed = RUN.has_state and any(each.job != RUN.record.job for each in RUN.saved)
+        report_if_outage(error, RUN.directory if is_resumed else "")
+
+
 def _watch_processes() -> None:
     """Patches ``multiprocessing`` so that the end of a child's target function counts as the end of the script."""
     module, name = sys.modules["multiprocessing.process"], "_bootstrap"
-    run = getattr(module.BaseProcess, name)
+    run, run_target = getattr(module.BaseProcess, name), module.BaseProcess.run
 
     def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
         code = run(*arguments, **named)
@@ -187,7 +197,17 @@ def _watch_processes() -> None:
             RUN.finish()
         return code
 
+    def run_and_report_outage(process: Any) -> None:
+        try:
+            run_target(process)
+        except BaseException as error:
+            # The parent may be ended before it raises the error again, or may raise that of another rank.
+            if RUN.trainings or RUN.saved:
+                _report_if_outage(error)
+            raise
+
     patch(module.BaseProcess, name, run_and_remove_state)
+    patch(module.BaseProcess, "run", run_and_report_outage)
 
 
 def _join_group(store: Any, ranks: int) -> None:

@@ -273,6 +273,17 @@ class TrainingReport(Part, frozen=True):
     finished: Iteration = -1
 
 
+class OutageReport(Part, frozen=True):
+    """Reports that the exception ``outage``, which comes from the network or from storage, is ending a rank.
+
+    ``earlier_state`` is the run's directory, if an earlier job has saved a state there. The report is sent like a
+    ``SaveReport``, and earlier releases ignore it.
+    """
+
+    outage: Text
+    earlier_state: Text = ""
+
+
 class SharedState(Message, frozen=True):
     """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
 

@@ -35,10 +35,10 @@ AFTER_SIGNAL = 3.0
 """Seconds allowed for printing the remaining output after SIGINT or SIGTERM."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
 _RANK = rb"(?:\[rank\d+\]: )?"
-OF_THE_RANK = re.compile(rb'(?m)^%b(?:  File "[^"\n]*/site-packages/)?' % _RANK)
-"""Matches the parts of a traceback that vary by rank: torch's rank prefix, and the host's site-packages path."""
+OF_THE_RANK = re.compile(rb'(?m)^%b(?:Original |  File "[^"\n]*/site-packages/)?' % _RANK)
+"""Matches the parts of a traceback that vary: the prefixes of torch, and the host's site-packages path."""
 TRACEBACK = re.compile(
-    rb"%bTraceback \(most recent call last\):\n(?:%b .*\n)*(?:(?P<error>.*)\n|.*\Z)" % (_RANK, _RANK)
+    rb"%b(?:Original )?Traceback \(most recent call last\):\n(?:%b .*\n)*(?:(?P<error>.*)\n|.*\Z)" % (_RANK, _RANK)
 )
 """Matches a Python traceback. The ``error`` group is None if the text ends partway through the traceback."""
 LONGEST_TRACEBACK = 100_000
@@ -50,6 +50,7 @@ class Tracebacks:
 
     def __init__(self) -> None:
         self._errors: dict[bytes, str] = {}
+        """The latest exception of each printed traceback, by its calls and the exception's name."""
 
     def has_shown(self, error: str) -> bool:
         """Returns whether a traceback that ends with the line ``error`` has been printed."""
@@ -67,11 +68,15 @@ class Tracebacks:
                 # BadStep only triggers a rollback, which the job's status line already reports.
                 parts.append(text[done : found.start()])
                 done = found.end()
-            elif (calls := OF_THE_RANK.sub(b"", found[0])) in self._errors:
-                parts += [text[done : found.start()], found["error"], b" (traceback as above)\n"]
-                done = found.end()
-            elif len(self._errors) < TRACEBACKS_KEPT:
-                self._errors[calls] = OF_THE_RANK.sub(b"", found["error"]).decode(errors="replace")
+            else:
+                # The message is always printed. It may differ each time, by an address or the id of a request.
+                error = OF_THE_RANK.sub(b"", found["error"])
+                calls = OF_THE_RANK.sub(b"", text[found.start() : found.start("error")]) + error.partition(b":")[0]
+                if calls in self._errors:
+                    parts += [text[done : found.start()], found["error"], b" (traceback as above)\n"]
+                    done = found.end()
+                if calls in self._errors or len(self._errors) < TRACEBACKS_KEPT:
+                    self._errors[calls] = error.decode(errors="replace")
         return b"".join([*parts, text[done:end]]), text[end:]
 
 

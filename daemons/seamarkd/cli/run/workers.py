@@ -28,6 +28,7 @@ from seamark._base.environment import (
     TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
     WORKER,
+    outage_timeout,
 )
 from seamark._objects.locations import problem_with
 from seamark._worker.state_settings import StateSettings
@@ -156,6 +157,7 @@ def worker_environment(
     try:
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
+        outage_timeout(env)
     except ValueError as problem:
         raise click.UsageError(str(problem)) from None
     # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.

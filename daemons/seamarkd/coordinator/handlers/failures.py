@@ -18,7 +18,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.fault_causes import first_cause, host_at_start, no_further
-from seamarkd.coordinator.model.job import Job, has_progressed, job_health, run_of, success, unwrapped
+from seamarkd.coordinator.model.job import Job, has_progressed, job_health, run_of, success, suspects_outage, unwrapped
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
 from seamarkd.coordinator.model.restart_limits import LONG_RUN
@@ -116,10 +116,12 @@ class Failures:
         self, now: float, job: Job, why: str, *, notice: str = "", after_fault: bool = True
     ) -> list[Effect]:
         """Restarts all workers and charges ``--max-restarts``. The job ends when no restart is left."""
-        if job.budget.spend(now):
+        sentence = f"{why}; all workers are restarted"
+        is_deferred = after_fault and suspects_outage(job)
+        if not is_deferred and job.budget.spend(now):
             job.process_restarts += 1
             job.notice = notice or job.notice
-            return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=after_fault)
+            return self._lifecycle.restart(now, job, sentence, after_fault=after_fault)
         match job.spec.max_restarts:
             case 0:
                 tried = "--max-restarts 0 allows no restart"
@@ -127,6 +129,10 @@ class Failures:
                 tried = "the 1 restart of --max-restarts is used up"
             case most:
                 tried = f"the {most} restarts of --max-restarts are used up"
+        if is_deferred:
+            # When all ranks have stopped, the restart is charged after all unless the outage has caused it.
+            job.provisional_result = f"{why}, and {tried}"
+            return self._lifecycle.restart(now, job, sentence, after_fault=True, is_quiet=True)
         if job.progress.faults and job.progress.shows_nothing and not job.wrapped and not job.spec.checkpoint_dir:
             add_note(job.notes, UNSEEN_CHECKPOINTS)
         cause, _ = first_cause(job)
@@ -255,7 +261,7 @@ class Failures:
 
 def _can_not_start(now: float, job: Job, report: WorkerExited) -> str:
     """Why another start of the script would not help; empty if it may help."""
-    if has_progressed(job):
+    if has_progressed(job) or suspects_outage(job):
         return ""
     error = exception_in(report.log_tail) if report.status > 0 else ""
     process = job.processes.get(report.member)

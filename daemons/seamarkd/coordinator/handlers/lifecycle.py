@@ -15,8 +15,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from seamark._base.environment import save_timeout
-from seamark._base.shortening import listed
+from seamark._base.environment import COMMAND, save_timeout
+from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
     Failure,
@@ -30,11 +30,12 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
+from seamarkd.common.worker_exits import LONGEST_EXCEPTION, LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.spares import give_up
+from seamarkd.coordinator.model import outages
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import count_fault, no_further, with_findings
@@ -45,9 +46,12 @@ from seamarkd.coordinator.model.job import (
     State,
     dataset_status,
     job_health,
+    open_outage,
+    outage_timeout_of,
     run_of,
     slots_by_node,
     success,
+    suspects_outage,
     take_store,
     without_environment,
 )
@@ -60,6 +64,8 @@ from seamarkd.coordinator.model.spares import warm_first
 from seamarkd.runtime.unexpected import concerning
 
 log = logging.getLogger(__name__)
+
+STOPS = "stops the workers"
 
 Event = Literal[
     "placed",
@@ -227,7 +233,9 @@ class Lifecycle:
         self._cluster.counts.process_restarts += job.generation > 0
         for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
             members.clear()
+        job.outage_errors.clear()
         job.protection.interrupted()
+        job.was_wrapped = job.was_wrapped or job.wrapped
         job.completed = job.wrapped = job.hangs = False
         job.generation_started_at = now
         job.progress.began(now, run_of(job, 0))
@@ -311,15 +319,17 @@ class Lifecycle:
 
     # --- stop ------------------------------------------------------------------------------------------------
 
-    def restart(self, now: float, job: Job, sentence: str, *, after_fault: bool = False) -> list[Effect]:
-        """Stops all workers and starts them again. ``sentence`` says why."""
+    def restart(
+        self, now: float, job: Job, sentence: str, *, after_fault: bool = False, is_quiet: bool = False
+    ) -> list[Effect]:
+        """Stops all workers and starts them again. ``sentence`` says why, but with ``is_quiet`` not in the status."""
         job.after_fault = after_fault
         job.interruption = cause_of_restart(now, job, sentence, drains=self._cluster.drains(job))
         if job.state == "RUNNING":
             began = job.generation_started_at
             worked = job.last_step_at > began or now - began >= SHORT_LIFE
             job.failed_starts = 0 if worked else job.failed_starts + 1
-        job.sentence = job.restarted_because = sentence
+        job.sentence, job.restarted_because = STOPS if is_quiet else sentence, sentence
         change_state(job, "restart", sentence)
         if job.next_store_node:
             # It is not known where the store is, or whether there is one. The next start asks for one.
@@ -329,7 +339,7 @@ class Lifecycle:
     def end(self, now: float, job: Job, outcome: State, result: str) -> list[Effect]:
         """Stops all workers and ends the job with this outcome. ``result`` is a sentence for the user."""
         job.outcome, job.result, job.ended_at = outcome, with_findings(job, result), now
-        job.sentence = "stops the workers"
+        job.sentence = STOPS
         change_state(job, "end", result)
         return self._stop_workers(now, job, final=True)
 
@@ -430,6 +440,10 @@ class Lifecycle:
             job.new_keepers, job.code, job.store, job.store_node = False, [], StoreAddress(), ""
         if job.state == "STOPPING":
             return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
+        if job.outage is not None and job.outage.generation == job.generation and job.restart_at:
+            return []  # a node has repeated its answer during the pause
+        if _is_ended_by_outage(now, job):
+            return self._wait_for_outage(now, job)
         if self._close_incident(now, job):
             count_fault(now, job)
             if hangs_with_its_job(cause := job.incidents.incidents[-1].failures[0]):
@@ -444,6 +458,8 @@ class Lifecycle:
             if not job.budget.spend(now):
                 return self.end(now, job, "FAILED", result)
             job.process_restarts += 1
+        if job.sentence == STOPS:
+            job.sentence = job.restarted_because
         if job.tracked and job.progress.got_further_in(job.generation):
             # The steps of a short run are known only now that all ranks have told how far they got.
             job.failed_starts = 0
@@ -452,6 +468,34 @@ class Lifecycle:
             job.sentence += f" in {seconds:.1f} s"
             return self._cluster.notify_followers(job)
         return self.start(now, job)
+
+    def _wait_for_outage(self, now: float, job: Job) -> list[Effect]:
+        """Starts the next try of a job that an outage has ended, at once or after a pause, or gives the job up."""
+        self._close_incident(now, job)
+        is_charged = any(at > job.generation_started_at for at in job.budget.spent[-1:])
+        if is_charged:
+            # The exit of a peer has come before the report of the outage.
+            job.budget.refund(1)
+        if job.provisional_result:
+            job.process_restarts += 1
+        job.provisional_result, job.failed_starts = "", 0
+        member, error = max(job.outage_errors.items(), key=lambda report: bool(report[1]))
+        who = "a process" if COMMAND in job.spec.env else f"rank {member.rpartition('/')[2]}"
+        cause = f"{who} raised {without_full_stop(shortened(error, LONGEST_EXCEPTION))}" if error else ""
+        outage = job.outage = outages.after_failure(
+            open_outage(job), now, job.generation, outage_timeout_of(job), cause
+        )
+        seconds = outages.pause_before_try(outage, now)
+        if seconds is None:
+            job.process_restarts = max(0, job.process_restarts - 1)
+            exits = job.incidents.exits(job.generation)
+            job.log_tail = next((one.log_tail for one in exits if one.member == member), job.log_tail)
+            return self.end(now, job, "FAILED", outages.given_up(outage, now))
+        job.sentence = job.restarted_because = outages.waiting(outage, now, seconds, self._cluster.unix_offset)
+        if not seconds:
+            return self.start(now, job)
+        job.restart_at = now + seconds
+        return [persist(job), *self._cluster.notify_followers(job)]
 
     def _close_incident(self, now: float, job: Job) -> bool:
         """Closes the incident after all workers have exited, creating one if none explains the restart.
@@ -515,6 +559,23 @@ class Lifecycle:
         job.queued_since = now
         change_state(job, "suspended", job.sentence)
         return [persist(job), *self._cluster.notify_followers(job), *self.use_free_slots(now)]
+
+
+def _is_ended_by_outage(now: float, job: Job) -> bool:
+    """Whether an outage has ended the job's workers, which have all stopped.
+
+    A try that has outlasted its outage closes that outage, and counts like any other failure. So a job that gets no
+    further still uses up its restarts.
+    """
+    if not job.after_fault or not suspects_outage(job):
+        return False
+    outage = open_outage(job)
+    if outage is None and not any(job.outage_errors.values()):
+        return False
+    if outage is not None and outages.outlasts(outage, now - job.generation_started_at):
+        job.outage = None
+        return False
+    return not outages.has_other_cause(job.incidents.exits(job.generation), job.outage_errors)
 
 
 def _moved_ranks_run(job: Job) -> bool:

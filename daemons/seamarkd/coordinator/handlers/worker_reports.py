@@ -16,6 +16,7 @@ from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
     JobProgress,
+    OutageReport,
     SaveReport,
     SharedState,
     Timeline,
@@ -25,6 +26,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
+from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
@@ -34,7 +36,7 @@ from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job, Process, has_slot, run_of
+from seamarkd.coordinator.model.job import Job, Process, has_slot, open_outage, run_of, suspects_outage
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.saves import outage_note, present_disk, take_report, take_steps, take_training, unsaved
 from seamarkd.coordinator.shards.classification import Evidence
@@ -128,7 +130,11 @@ class WorkerReports:
             # Another node has the slot now.
             return acknowledged
         # The exit of a rank that has only lost its peer may have come first, and have begun a restart.
-        judged = self._quarantine.exited(now, job, report)
+        if (outage := open_outage(job)) and now < outage.deadline and is_unplaced(report) and not report.hang:
+            # This rank has lost its peer, which the restart may end before it can report the outage again.
+            job.outage_errors.setdefault(report.member, "")
+        # During an outage, the exits of a rank's peers and a failing check of the storage say nothing about a host.
+        judged = [] if suspects_outage(job) else self._quarantine.exited(now, job, report)
         node = next(slot.node for slot in job.slots if slot.member == report.member)
         leaves = report.status != 0 and self._quarantine.excuses(now, job, node)
         if job.state == "RESTARTING":
@@ -178,6 +184,7 @@ class WorkerReports:
         job.checkpoint = max(job.checkpoint, checkpoint)
         if job.progress.is_higher("checkpoint", checkpoint):
             effects += self._failures.progressed(now, job)
+        job.has_checkpoint_file = job.has_checkpoint_file or report.checkpointed_ago >= 0.0
         # A script that names the steps of its checkpoints may write the same one after each restart.
         if report.checkpointed_ago >= 0.0 and not job.checkpoint:
             effects += self._failures.progressed(now, job, now - report.checkpointed_ago)
@@ -224,8 +231,10 @@ class WorkerReports:
         """Handles a change of the workers' shared state (``call.state_dict``), or a warning, save or hardware fault."""
         if report.hardware_fault:
             return self._quarantine.reported(now, job, report)
+        if not report.version and _take_outage(job, report):
+            return []
         if report.notice or (report.text and not report.version):
-            is_new = add_note(job.notes, report.notice) if report.notice else _take_save(now, job, report.text)
+            is_new = add_note(job.notes, report.notice) if report.notice else _take_save(now, job, report)
             return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
         if report.version <= job.state_version:
             return []
@@ -253,17 +262,34 @@ def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
         job.protection.take(now, date, report.snapshots, disk, has_spare=has_spare)
 
 
-def _take_save(now: float, job: Job, text: str) -> bool:
+def _take_outage(job: Job, message: SharedState) -> bool:
+    """Records an ``OutageReport`` given as JSON. Returns whether the message is one."""
+    try:
+        report = msgspec.json.decode(message.text, type=OutageReport)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    process = job.processes.get(message.member)
+    if process is not None and process.incarnation == message.incarnation:
+        job.outage_errors[message.member] = report.outage
+        if report.earlier_state:
+            job.earlier_state, job.tracked = report.earlier_state, True
+    return True
+
+
+def _take_save(now: float, job: Job, message: SharedState) -> bool:
     """Applies a ``SaveReport`` or ``TrainingReport`` given as JSON. Returns whether the job's record has changed."""
     with suppress(msgspec.DecodeError, RecursionError):
-        training = msgspec.json.decode(text, type=TrainingReport)
+        training = msgspec.json.decode(message.text, type=TrainingReport)
+        if training.saves < 0:
+            # The worker's command has gone on after the failure of one of its programs.
+            job.outage_errors.pop(message.member, None)
         if training.saves < 0 and training.training != next(reversed(job.trainings), None):
             job.protection.interrupted()
             job.protection.forget_snapshots()
         take_training(job.trainings, training)
         return True
     try:
-        report = msgspec.json.decode(text, type=SaveReport)
+        report = msgspec.json.decode(message.text, type=SaveReport)
     except (msgspec.DecodeError, RecursionError):
         return False
     before = unsaved(job.disks)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark._base.environment import AUTO_RESUME, COMMAND
+from seamark._base.environment import AUTO_RESUME, COMMAND, DEFAULT_OUTAGE_TIMEOUT, outage_timeout
 from seamark.protocol.messages import (
     DatasetStatus,
     Failure,
@@ -28,8 +29,10 @@ from seamark.protocol.messages import (
 from seamarkd.common.counts import counted
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
+from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
+from seamarkd.coordinator.model.outages import Outage
 from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
@@ -226,6 +229,16 @@ class Job(Struct):
     """Number of consecutive starts that failed quickly and without a step."""
     restart_at: float = 0.0
     """When the back-off after failed starts ends."""
+    outage: Outage | None = None
+    """The latest outage of the network or of storage. It is over once a later generation has made progress."""
+    outage_errors: dict[str, str] = field(default_factory=dict)
+    """By member: the exception of an outage that has ended its script in this generation; empty for a lost peer."""
+    earlier_state: str = ""
+    """The directory with a state of an earlier job, as a rank has named it in the report of an outage."""
+    has_checkpoint_file: bool = False
+    """A node has found a checkpoint in ``--checkpoint-dir``, which may be from an earlier job."""
+    was_wrapped: bool = False
+    """An earlier generation has used ``seamark.Wrapper``."""
     pings: dict[str, int] = field(default_factory=dict)
     """By member: how often its process has called ``ping()``."""
     step: dict[str, int] = field(default_factory=dict)
@@ -443,6 +456,8 @@ def protection(job: Job, now: float) -> Protection | None:
 
 
 def _last_lines(job: Job) -> str:
+    if job.earlier_state and not job.disks and job.state != "SUCCEEDED":
+        return f"the state of an earlier job stays in {job.earlier_state}\n{GOES_ON}"
     # The checkpoint of a tracked job is a snapshot in memory.
     checkpoint = 0 if job.tracked else job.checkpoint
     return last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
@@ -505,6 +520,35 @@ def has_progressed(job: Job) -> bool:
     # The steps of a short run are known only from the report of its end.
     reached = job.tracked and not job.progress.shows_nothing
     return shard or reached or job.last_step_at > 0.0 or job.checkpoint > 0
+
+
+def outage_timeout_of(job: Job) -> float:
+    """Returns the seconds for which the job waits for an outage; 0 if its failures count like any others.
+
+    The wrapper, shards and replica groups, which commit steps without being tracked, have limits of their own.
+    """
+    has_own_limits = job.wrapped or job.was_wrapped or job.spec.independent or job.shards is not None
+    if has_own_limits or (job.commits_steps and not job.tracked) or not job.spec.max_restarts:
+        return 0.0
+    with suppress(ValueError):
+        return outage_timeout(job.spec.env)
+    return DEFAULT_OUTAGE_TIMEOUT
+
+
+def has_trained(job: Job) -> bool:
+    """Whether the job's run has completed a step, in this job or in an earlier one."""
+    steps = job.last_step, job.checkpoint, *(disk.step for disk in job.disks.values())
+    return max(steps) > 0 or job.has_checkpoint_file or bool(job.earlier_state)
+
+
+def open_outage(job: Job) -> Outage | None:
+    """The job's outage, unless the job has made progress since its latest failure."""
+    return None if job.outage is None or job.progress.got_further_after(job.outage.generation) else job.outage
+
+
+def suspects_outage(job: Job) -> bool:
+    """Whether a rank of this generation has reported an outage, and the job is one that waits for outages."""
+    return bool(job.outage_errors) and has_trained(job) and outage_timeout_of(job) > 0
 
 
 def run_of(job: Job, iteration: int) -> Run:

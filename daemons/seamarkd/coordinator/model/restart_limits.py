@@ -16,6 +16,8 @@ the same exception ends two starts         the job ends, because these were new 
 more deaths than ``--max-restarts``        the job ends
 =========================================  ========================================================================
 
+Without the wrapper, the failures by an outage count toward none of these limits (``outages.py``).
+
 Agents report progress, and the lighthouse reports faults. Both name their run, so either may be first.
 """
 
@@ -215,6 +217,10 @@ class Progress:
     def got_further_in(self, generation: int) -> bool:
         """Whether the job's latest progress was made in this generation."""
         return self._further.generation == generation
+
+    def got_further_after(self, generation: int) -> bool:
+        """Whether a generation after this one has made progress."""
+        return self._further.generation > generation
 
     def run_at(self, time: float, present: Run) -> Run:
         """The run that the job was in at this time, as far as it matters to its faults."""

@@ -78,7 +78,7 @@ NEW = {
     "CoordinatorStatus.incarnation",
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
-    *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport", "TrainingReport"),
+    *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport", "TrainingReport", "OutageReport"),
     *("JobProgress.tracked", "JobStatus.tracked", "StopWorkers.hangs", "Timeline.plain_loop", "Stamps.state_source"),
     *("NodeStatus.quarantine", "NodeEventsRequest", "NodeEvents", "NodeEvent"),
     *("StopWorkers.succeeded", "StopWorkers.no_save", "StopJob.preempted", "StopJob.no_save"),

@@ -107,15 +107,18 @@ class Worker:
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
-        hooks = sys.modules.get(OWN_LOOPS)
+        hooks, pid = sys.modules.get(OWN_LOOPS), os.getpid()
         try:
             with hooks.running_script(self.argv) if hooks else contextlib.nullcontext():
                 if self.module:
                     self._run_module(main)
                 else:
                     self._run_script(main)
-        except BaseException:
+        except BaseException as error:
             hide_keeper_frames()
+            # The hooks report an outage themselves, and a forked child of the script is not the worker.
+            if not hooks and os.getpid() == pid:
+                report_if_outage(error)
             raise
 
     def _run_module(self, main: ModuleType) -> None:
@@ -177,6 +180,15 @@ def prepare_auto_resume() -> None:
             importlib.import_module("seamark.integrations.auto_resume").install()
         except ModuleNotFoundError as error:
             print(f"seamark: the script runs without --auto-resume: {error}", file=sys.stderr, flush=True)
+
+
+def report_if_outage(error: BaseException) -> None:
+    """Tells the coordinator if the exception that ends the script comes from an outage."""
+    if isinstance(error, SystemExit) and error.__context__ is None:
+        return
+    # The job's interpreter needn't have Seamark, or this version of it.
+    with contextlib.suppress(Exception):
+        importlib.import_module("seamark._worker.outage_report").report_if_outage(error)
 
 
 def prepare_main(main: ModuleType) -> None:

@@ -1,0 +1,25 @@
+"""Tells the coordinator that an outage of the network or of storage has ended the script.
+
+Only the process itself has the exception with its base classes and causes. The end of its log does not.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from seamark.failures.outages import outage_in
+
+
+def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
+    """Reports the exception that ends the script, if it comes from an outage. It never raises.
+
+    ``earlier_state`` is the run's directory, if an earlier job has saved a state there.
+    """
+    # An error here would replace the script's own.
+    with suppress(Exception):
+        is_failure = not isinstance(error, SystemExit) or error.code
+        if is_failure and (cause := outage_in(error)):
+            # Imported only here: any other exception ends the script without the sockets' import time.
+            from seamark._worker.notices import report_outage
+
+            report_outage(cause, earlier_state)

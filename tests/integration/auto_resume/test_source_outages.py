@@ -1,0 +1,129 @@
+"""Real jobs whose data server fails: they wait for an outage, and end at once for any other error."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from support.checkout import PROGRAMS
+from support.standalone import SEAMARK, Run, Standalone, standalone, torchrun, wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+
+SCRIPT = PROGRAMS / "remote_data.py"
+BREAKING_SAMPLE = "/31"
+
+
+class Source(ThreadingHTTPServer):
+    """Answers all requests with ``error`` once a late sample of rank 1 has been requested, until ``error`` is 0."""
+
+    error = 0
+    is_broken = False
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_port}"
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Source
+
+    def do_GET(self) -> None:
+        source = self.server
+        source.is_broken |= self.path == BREAKING_SAMPLE
+        fails = source.error and source.is_broken and (self.path == "/scale" or int(self.path[1:]) % 2)
+        self.send_response_only(source.error if fails else 200)
+        self.end_headers()
+        self.wfile.write(b"0.5" if self.path == "/scale" else b"0.%b" % self.path[1:].encode())
+
+
+@contextmanager
+def serving() -> Iterator[Source]:
+    with Source(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture
+def source(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Source]:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.chdir(tmp_path)
+    with serving() as server:
+        server.error = 502
+        yield server
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
+    result = tmp_path_factory.mktemp("undisturbed") / "weights"
+    with serving() as server, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("no_proxy", "127.0.0.1")
+        torchrun(SCRIPT, server.url, str(result))
+    return result.read_text()
+
+
+def job(home: Path, source: Source, *options: str, spawns: bool = False) -> AbstractContextManager[Standalone]:
+    options = ("--auto-resume", "--nproc-per-node", "1" if spawns else "2", *options)
+    arguments = (source.url, "weights", *(["spawn"] if spawns else []))
+    return standalone(home, *options, script=SCRIPT, arguments=arguments, quiet=False)
+
+
+def wait_for_pause(run: Run, seconds: int) -> None:
+    wait_for(f"a pause of {seconds} s", lambda: run.check_alive() or f"tries again in {seconds} s" in run.text(), 200.0)
+
+
+@pytest.mark.parametrize("spawns", [False, True])
+def test_a_job_outlasts_an_outage(tmp_path: Path, source: Source, undisturbed: str, spawns: bool) -> None:
+    # One restart would not be enough, if the tries counted.
+    with job(tmp_path, source, "--max-restarts", "1", spawns=spawns) as run:
+        wait_for_pause(run, 8)
+        source.error = 0
+        assert run.finish() == 0, run.text()
+        terminal = run.text()
+    assert (tmp_path / "weights").read_text() == undisturbed
+    assert terminal.count("raised urllib.error.HTTPError: HTTP Error 502: Bad Gateway; this may be an outage") == 4
+    assert terminal.count('fetch("scale")') == 1, terminal
+
+
+def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
+    tmp_path: Path, source: Source, undisturbed: str
+) -> None:
+    with job(tmp_path / "first", source) as run:
+        wait_for_pause(run, 15)
+        status = subprocess.run([*SEAMARK, "status", run.name], env=run.env, capture_output=True, text=True, check=True)
+        assert "tries again in 15 s" in " ".join(status.stdout.split()), status.stdout
+        run.process.send_signal(signal.SIGTERM)
+        assert run.finish() == 143
+        assert "no finished step is lost" in run.text()
+        assert "tries again in 30 s" not in run.text()
+    with job(tmp_path / "second", source, "--env", "SEAMARK_OUTAGE_TIMEOUT=5") as run:
+        assert run.finish() == 1
+        assert "To wait longer for an outage, raise SEAMARK_OUTAGE_TIMEOUT" in run.text()
+        assert "the state of an earlier job stays in" in run.text()
+        assert "There is no snapshot" not in run.text()
+    with job(tmp_path / "third", source) as run:
+        wait_for_pause(run, 4)
+        source.error = 0
+        assert run.finish() == 0, run.text()
+        assert "resumed from step 15" in run.text()
+    assert (tmp_path / "weights").read_text() == undisturbed
+
+
+@pytest.mark.parametrize(("error", "is_broken_at_first"), [(404, False), (502, True)])
+def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
+    tmp_path: Path, source: Source, error: int, is_broken_at_first: bool
+) -> None:
+    source.error, source.is_broken = error, is_broken_at_first
+    with job(tmp_path, source) as run:
+        assert run.finish(200.0) == 1
+        assert "outage" not in run.text().replace(str(tmp_path), "").replace(str(PROGRAMS.parents[1]), "")
