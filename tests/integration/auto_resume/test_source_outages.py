@@ -100,7 +100,7 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
 ) -> None:
     with job(tmp_path / "first", source) as run:
         wait_for_pause(run, 15)
-        status = subprocess.run([*SEAMARK, "status", run.name], env=run.env, capture_output=True, text=True, check=True)
+        status = subprocess.run([*SEAMARK, "status"], env=run.env, capture_output=True, text=True, check=True)
         assert "tries again in 15 s" in " ".join(status.stdout.split()), status.stdout
         run.process.send_signal(signal.SIGTERM)
         assert run.finish() == 143
@@ -124,6 +124,6 @@ def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
     tmp_path: Path, source: Source, error: int, is_broken_at_first: bool
 ) -> None:
     source.error, source.is_broken = error, is_broken_at_first
-    with job(tmp_path, source) as run:
+    with job(tmp_path, source, "--max-restarts", "2") as run:
         assert run.finish(200.0) == 1
         assert "outage" not in run.text().replace(str(tmp_path), "").replace(str(PROGRAMS.parents[1]), "")
