@@ -34,19 +34,20 @@ def train():
 (seamark.Wrapper(idle_timeout=1.0)(train) if sys.argv[2] == "wrapped" else train)()
 """
 OPTIONS = ("--env", "SEAMARK_IDLE_TIMEOUT=1", "--shutdown-timeout", "2")
+TOLD = {"tracked": "Seamark waits until", "wrapped": "has hung twice"}
 
 
 @pytest.mark.parametrize("way", ["tracked", "wrapped"])
-@pytest.mark.parametrize(("seconds", "code"), [(6, 0), (9999, 1)])
+@pytest.mark.parametrize(("seconds", "code"), [(5, 0), (9999, 1)])
 def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     with standalone(tmp_path, "--nproc-per-node", "2", *OPTIONS, script=script, arguments=(str(seconds), way)) as run:
         assert run.finish(150.0) == code, run.text() + run.logs()
-        told = [line for line in run.text().splitlines() if "has hung twice" in line]
+        told = [line for line in run.text().splitlines() if TOLD[way] in line]
         assert told, run.text()
-        assert all("script.py:6 in upload" in line and "seamark.section" in line for line in told), run.text()
-        assert code or len(run.incidents()) == 2, run.text()
+        assert all("script.py:6 in upload" in line for line in told), run.text()
+        assert code or len(run.incidents()) == {"tracked": 1, "wrapped": 2}[way], run.text()
 
 
 def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None:
@@ -55,7 +56,7 @@ def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None
     options = ("--nnodes", "3", "--nproc-per-node", "1", *OPTIONS)
     with (
         suite(tmp_path / "s", agents=3, slots=1) as cluster,
-        closing(cluster.run(tmp_path, *options, script=script, arguments=("6", "tracked"))) as run,
+        closing(cluster.run(tmp_path, *options, script=script, arguments=("5", "tracked"))) as run,
     ):
         assert run.finish(150.0) == 0, run.text() + run.logs()
-        assert len(run.incidents()) == 2, run.text()
+        assert len(run.incidents()) == 1, run.text()

@@ -1,4 +1,4 @@
-"""Extends the idle timeout at a line where a rank repeatedly hangs, since it may just be slow, such as an upload.
+"""Extends the wrapper's idle timeout at a line where a rank repeatedly hangs, since it may just be slow.
 
 Each rank counts its own hangs in host memory. Other ranks don't need the counts, because a job is considered hung only
 when all its ranks have timed out.

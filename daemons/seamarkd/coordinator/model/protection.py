@@ -19,7 +19,7 @@ from seamarkd.coordinator.model.pace import Curve
 from seamarkd.coordinator.model.saves import Disk
 
 STILL_AFTER = 30.0
-"""Seconds without a step after which a job counts as stalled. The default hang timeout is twice as long."""
+"""Seconds without a step after which a job counts as stalled. The shortest default hang timeout is twice as long."""
 LONGER_THAN_EVER = 1.5
 """A job counts as stalled only after this multiple of its longest earlier gap between steps, such as an evaluation."""
 LATE_AFTER, LATE_FACTOR, LATE_STEPS = 120.0, 5, 5
