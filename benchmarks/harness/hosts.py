@@ -82,7 +82,8 @@ class Hosts:
             SEAMARK_AGENT_NODE=name,
             SEAMARK_AGENT_SLOTS=str(self._slots),
             SEAMARK_SECURITY_INSECURE="true",
-            **self.settings,
+            # The tests and benchmarks on these hosts are about what follows a loss, so jobs don't wait for a host.
+            **{"SEAMARK_HOST_TIMEOUT": "0.1"} | self.settings,
         )
 
     def start(

@@ -33,6 +33,7 @@ from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import JobRecords
+from seamarkd.agent.rules.state import Node
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
@@ -204,11 +205,19 @@ class JoinedAgent(EmbeddedDaemons):
 
     refusal = ""
     farewell: tuple[str, float] | None = None
+    _node: Node | None = None
+
+    @property
+    def runs_unwrapped_ranks(self) -> bool:
+        """Whether ranks run on this host that can recover only by a restart of the whole job."""
+        jobs = list(self._node.jobs.values()) if self._node is not None else []
+        return any(job.workers and not job.wrapped and not job.spec.independent for job in jobs)
 
     async def _serve(self, context: zmq.Context[Any]) -> None:
         assert self._host is not None
         # The hosts may share their state directory, so this agent keeps no record there.
         agent = await self._start_agent(context, self._host.rendezvous.addresses(), private(self._run / "logs"))
+        self._node = agent.core.node
         report_unexpected("the agent", agent.failed)
         agent.name_taken.add_done_callback(lambda why: setattr(self, "refusal", why.result()))
         self._serving.set()

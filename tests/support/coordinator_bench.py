@@ -27,7 +27,7 @@ from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import Effect, LoadPreviousRun, ToLighthouse
 from seamarkd.coordinator.model.job import Job, record
 from seamarkd.coordinator.shards.resume import PreviousRun
-from support.job_specs import job_spec
+from support.job_specs import NO_HOST_WAIT, job_spec
 
 T = TypeVar("T", bound=Message)
 STORE = StoreAddress("127.0.0.1", 20002, "s0")
@@ -35,7 +35,7 @@ WORLD = 2
 
 
 def spec(**changes: Any) -> JobSpec:
-    return job_spec(**{"nproc_per_node": WORLD} | changes)
+    return job_spec(**{"nproc_per_node": WORLD, "env": NO_HOST_WAIT} | changes)
 
 
 class Bench:

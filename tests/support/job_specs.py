@@ -8,6 +8,9 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import JobSpec
 
+NO_HOST_WAIT = {"SEAMARK_HOST_TIMEOUT": "0.1"}
+"""With this environment, a job gives up a silent host as soon as the lighthouse reports it."""
+
 _PLAIN = JobSpec(
     name="job",
     argv=["t.py"],

@@ -19,6 +19,7 @@ from typing import Any
 from harness.children import environment
 from harness.hosts import status_of
 from harness.network import Host, Network
+from support.job_specs import NO_HOST_WAIT
 
 BIN = Path(sys.executable).parent
 PATIENCE = 120.0
@@ -73,7 +74,7 @@ class Machine:
             GLOO_SOCKET_IFNAME="tun0",
             OMP_NUM_THREADS="1",
         )
-        self.environment = own | settings
+        self.environment = own | NO_HOST_WAIT | settings
 
     def boot(self) -> None:
         """Its daemons start."""

@@ -15,6 +15,7 @@ from typing import IO
 
 import psutil
 
+from support.job_specs import NO_HOST_WAIT
 from support.requirements import require
 from support.standalone import wait_for
 from support.suite import free_ports
@@ -113,6 +114,7 @@ class Cluster:
         self.hosts.write_text(f"127.0.0.1 localhost {' '.join(NODES)}\n")
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "SEAMARK_"))}
         self.env = kept | {
+            **NO_HOST_WAIT,
             "PATH": SBIN,
             "SLURM_CONF": str(self.conf),
             "XDG_RUNTIME_DIR": str(home / "run"),

@@ -11,6 +11,7 @@ import psutil
 
 from seamark._storage.catalog import steps_in, trainings_in
 from support.checkout import PROGRAMS
+from support.job_specs import NO_HOST_WAIT
 from support.standalone import SEAMARK, descendants_of, wait_for
 
 SCRIPT = PROGRAMS / "unchanged/spot_training.py"
@@ -32,7 +33,7 @@ class Machine(contextlib.ExitStack):
         self.home = home = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="seamark-")))
         (home / "hold").touch()
         self.env = os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME", "TMPDIR"], str(home))
-        self.env |= {"HOLD": str(home / "hold"), "SEAMARK_SAVE_EVERY": every}
+        self.env |= {"HOLD": str(home / "hold"), "SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT}
         self.env |= {"XDG_CONFIG_HOME": str(home), **(pod or {"PET_STANDALONE": "1"})}
         command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", "--auto-resume", *options]
         with (home / "terminal").open("w") as log:

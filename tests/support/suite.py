@@ -23,6 +23,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ask
 from seamarkd.views.status import assess
+from support.job_specs import NO_HOST_WAIT
 from support.standalone import SEAMARK, Run, descendants_of, wait_for
 
 
@@ -80,6 +81,7 @@ class Suite:
             # A daemon that a test keeps away comes back in its own time, also on a slow machine.
             "SEAMARK_LIGHTHOUSE_AGENT_GRACE": "60",
             "SEAMARK_AGENT_SLOTS": str(slots),
+            **NO_HOST_WAIT,
         }
         self.state = home / "state" / "seamark"
         self.keys = home / "keys"

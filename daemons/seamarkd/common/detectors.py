@@ -27,6 +27,8 @@ This happens, for example, when no lighthouse was running.
 FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
 """Detectors for node losses that no lighthouse observed, and that therefore happened some time before detection."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}
+IS_GONE = "is gone"
+"""The end of the cause text of a node that is only silent. If there is evidence of its loss, that follows."""
 UNKNOWN = "unknown"
 """The incarnation of a lost process that no agent has announced."""
 NO_RANK_WORKS = "no rank makes progress"
@@ -48,6 +50,12 @@ def hangs_with_its_job(failure: Failure) -> bool:
     """Whether the whole job hangs, and not only this rank."""
     cause = failure.cause
     return failure.kind == "faulted" and cause.kind == "hang" and cause.text.startswith(NO_RANK_WORKS)
+
+
+def is_only_silent(failure: Failure) -> bool:
+    """Whether a node was declared lost for no other reason than its silence."""
+    is_unheard = failure.cause.kind == "node" and failure.detector in (MISSED_HEARTBEATS, NEVER_HEARD)
+    return is_unheard and failure.cause.text.endswith(IS_GONE)
 
 
 def is_bad_step(cause: Cause) -> bool:

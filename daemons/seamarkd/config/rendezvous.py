@@ -51,6 +51,7 @@ class Rendezvous(Struct, frozen=True):
         local_addr: the address at which the others reach this host, or empty to look it up.
         join_timeout: seconds to wait for a host at the start.
         rejoin_timeout: seconds to wait for the replacement of a host.
+        is_timeout_given: whether the user has set these two timeouts.
         last_call_timeout: seconds that an elastic job waits for more hosts once it has the minimum.
         under_srun: Slurm replaces no single host, but requeues the whole job.
     """
@@ -63,6 +64,7 @@ class Rendezvous(Struct, frozen=True):
     local_addr: str
     join_timeout: float
     rejoin_timeout: float
+    is_timeout_given: bool
     last_call_timeout: float
     under_srun: bool
 
@@ -124,6 +126,7 @@ def find_rendezvous(
         local_addr=given.local_addr or "",
         join_timeout=_seconds(conf, timeout, JOIN_TIMEOUT),
         rejoin_timeout=_seconds(conf, timeout, SLURM_REJOIN_TIMEOUT if under_srun else JOIN_TIMEOUT),
+        is_timeout_given=timeout in conf,
         last_call_timeout=_seconds(conf, "last_call_timeout", LAST_CALL_TIMEOUT),
         under_srun=under_srun,
     )

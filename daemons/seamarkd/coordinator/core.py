@@ -79,6 +79,7 @@ from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.signals import Signals
+from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.user_requests import UserRequests
@@ -88,7 +89,7 @@ from seamarkd.coordinator.model.accounts import Accounts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.gpus import note_sharing
-from seamarkd.coordinator.model.job import Job, JobRecord, restored, slots_by_node, uses_node
+from seamarkd.coordinator.model.job import Job, JobRecord, restored, uses_node
 from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0
@@ -97,6 +98,9 @@ SILENT = 1.0
 """Seconds without a heartbeat after which a node counts as silent. Nodes send one every half second."""
 LATE = 5.0
 """A gap between two ticks longer than this many seconds means that this daemon or its host was paused."""
+
+BLOCKED_GRACE = 2.0
+"""Seconds that the ranks of a job with snapshots have to end, if it is stopped while it waits for a silent node."""
 
 
 class Coordinator:
@@ -134,13 +138,14 @@ class Coordinator:
         users = UserRequests(cluster, shards, lifecycle, history)
         signals = Signals(cluster)
         paces = self._paces = Paces(cluster, quarantine.leave)
-        waits = self._waits = Waits(cluster, failures)
+        silent_hosts = self._silent_hosts = SilentHosts(cluster, failures, lifecycle, stores, history)
+        waits = self._waits = Waits(cluster, failures, silent_hosts)
         logs = LogRequests(cluster, history)
         copies = self._copies = CopyResults(cluster, lifecycle)
         reachability = self._reachability = Reachability(cluster, failures, stores)
         unseen = self._unseen_losses = UnseenLosses(cluster, failures, stores, history)
         self._events = LighthouseEvents(
-            cluster, shards, failures, lifecycle, stores, history, reachability, unseen, quarantine
+            cluster, shards, failures, lifecycle, stores, history, reachability, unseen, quarantine, waits
         )
         self.accounts = Accounts()
         inventory = self.inventory = Inventory(cluster, nodes, lifecycle, self._take_over)
@@ -156,7 +161,7 @@ class Coordinator:
         """Handlers that also receive the guest user who will own the new node or job."""
         self._job_requests: dict[type[Message], Callable[[float, bytes, Job, Any], list[Effect]]] = {
             FollowJob: users.follow,
-            StopJob: users.stop,
+            StopJob: self._stop,
             SignalJob: signals.forward,
             IncidentsRequest: users.incidents,
             DecisionsRequest: shards.decisions,
@@ -183,10 +188,10 @@ class Coordinator:
         }
         """Reports about a job. They are ignored if it has ended or does not exist."""
         self._handlers: dict[type[Message], Callable[[float, bytes, Any], list[Effect]]] = {
-            Beat: nodes.beat,
+            Beat: self._beat,
             DrainNode: self._drain,
             NodeEventsRequest: users.node_events,
-            ForgetNode: nodes.forget,
+            ForgetNode: self._forget,
             NodeRefusals: nodes.refusals,
             WarmReport: nodes.spares.reported,
             NodesProbed: self._nodes_probed,
@@ -209,22 +214,24 @@ class Coordinator:
         ``guest`` is the guest user of a shared cluster who sent it, or empty for the cluster's owner.
         """
         effects = self._handle(now, route, message, guest)
-        self._account(now, message)
-        return effects
+        return [*effects, *self._follow_up(now, message)]
 
     def from_lighthouse(self, now: float, message: Message) -> list[Effect]:
         """The effects of an answer or an event of the lighthouse."""
         if isinstance(message, PrepareFailed):
             return self.handle(now, b"", message)
         effects = self._events.handle(now, message)
-        self._account(now, message)
-        return effects
+        return [*effects, *self._follow_up(now, message)]
 
-    def _account(self, now: float, message: Message) -> None:
+    def _follow_up(self, now: float, message: Message) -> list[Effect]:
+        """Updates what depends on the state of the job that a message was about."""
         job = self.jobs.get(getattr(message, "job", ""))
-        if job is not None:
-            self.accounts.look(now, job, message)
-            self.quarantine.follow_trials(now)
+        if job is None:
+            return []
+        effects = self._waits.changed(now, job)
+        self.accounts.look(now, job, message)
+        self.quarantine.follow_trials(now)
+        return effects
 
     def _handle(self, now: float, route: bytes, message: Message, guest: str) -> list[Effect]:
         kind, name, request = type(message), getattr(message, "job", ""), getattr(message, "request", 0)
@@ -286,7 +293,23 @@ class Coordinator:
         return self._users.submit(now, route, request, guest)
 
     def _hello(self, now: float, route: bytes, hello: NodeHello, guest: str) -> list[Effect]:
-        return [*self._nodes.hello(now, route, hello, guest), *self.quarantine.checked(now, hello.node)]
+        self._waits.node_is_heard(now, hello.node)
+        effects = self._silent_hosts.introduces_itself(now, route, hello.node)
+        return [*effects, *self._nodes.hello(now, route, hello, guest), *self.quarantine.checked(now, hello.node)]
+
+    def _beat(self, now: float, route: bytes, beat: Beat) -> list[Effect]:
+        self._waits.node_is_heard(now, beat.node)
+        return self._nodes.beat(now, route, beat)
+
+    def _forget(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
+        effects = self._nodes.forget(now, route, request)
+        return effects if request.node in self.nodes else [*self._silent_hosts.forgotten(now, request.node), *effects]
+
+    def _stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
+        if job.tracked and job.waits.silent_since:
+            # The ranks can't finish their step without the silent node. Their fork servers save the last snapshot.
+            request = replace(request, grace=min(request.grace or BLOCKED_GRACE, BLOCKED_GRACE), preempted=False)
+        return self._users.stop(now, route, job, request)
 
     def _drain(self, now: float, route: bytes, order: DrainNode) -> list[Effect]:
         if order.undo and order.node in self.nodes:
@@ -401,6 +424,7 @@ class Coordinator:
     def tick(self, now: float) -> list[Effect]:
         """Repeats unanswered messages, and ends waits that take too long."""
         cluster = self.cluster
+        self._silent_hosts.note_time(now)
         effects: list[Effect] = self._check_leases(now)
         effects += self._copies.tick(now)
         self.history.update(now)
@@ -417,9 +441,7 @@ class Coordinator:
             if job.roster_request and now >= job.roster_due:
                 effects += cluster.announce_again(now, job)
             if job.state == "STARTING":
-                # The lighthouse reports the loss of a node only after it has heard from it as a member of the job.
-                silent = [node for node in slots_by_node(job) if not cluster.beats(now, node)]
-                effects += [effect for node in silent for effect in self._failures.node_lost(now, job, node)]
+                effects += self._silent_hosts.check_start(now, job)
             elif job.state == "RUNNING":
                 effects += [*self._failures.tick(now, job), *self._lifecycle.grow(now, job)]
             effects += self._waits.tick(now, job)

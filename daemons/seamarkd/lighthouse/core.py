@@ -180,8 +180,9 @@ class Lighthouse:
                 self.nodes.forget(name)
         effects, lost = self.nodes.tick(now)
         for node in lost:
+            evidence = "its host refuses connections to the agent" if node in self.nodes.refusing else ""
             for group in self.groups.values():
-                effects += group.node_lost(now, node, MISSED_HEARTBEATS)
+                effects += group.node_lost(now, node, MISSED_HEARTBEATS, evidence)
         for group in self.groups.values():
             for node in self.nodes.surely_absent(group.missing_nodes(now)):
                 effects += group.node_lost(now, node, NEVER_HEARD)
@@ -411,7 +412,7 @@ class Lighthouse:
         self.nodes.forget(request.node)
         effects: list[Effect] = []
         for group in self.groups.values():
-            effects += group.node_lost(now, request.node, detector)
+            effects += group.node_lost(now, request.node, detector, "an operator has said so")
         return [*effects, Send(route, Acknowledged(request.request))]
 
     def _inject(self, now: float, route: bytes, request: InjectFailure) -> list[Effect]:

@@ -151,9 +151,9 @@ class Group:
         self.membership.started(now, report)
         return self.failures.interrupt_cut_off(now)
 
-    def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
-        """Marks all members on a lost node as lost. ``detector`` names the mechanism that detected the loss."""
-        effects = self.failures.node_lost(now, node, detector)
+    def node_lost(self, now: float, node: str, detector: str, evidence: str = "") -> list[Effect]:
+        """Marks all members on a lost node as lost; see `GroupFailures.node_lost`."""
+        effects = self.failures.node_lost(now, node, detector, evidence)
         if self._recovery.waits_for(node):
             self._recovery.heard(node)
             effects += self._finish_recovery(now)

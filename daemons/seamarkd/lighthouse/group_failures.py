@@ -6,7 +6,7 @@ import math
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
-from seamarkd.common.detectors import COORDINATOR, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
+from seamarkd.common.detectors import COORDINATOR, IS_GONE, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum
 from seamarkd.lighthouse.hang import all_idle
@@ -98,8 +98,11 @@ class GroupFailures:
         reset = group.requests.reset(f"{report.member} was lost") if opens or was_awaited else []
         return [published, *reset]
 
-    def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
-        """Marks all members on a lost node as lost. ``detector`` names the mechanism that detected the loss."""
+    def node_lost(self, now: float, node: str, detector: str, evidence: str = "") -> list[Effect]:
+        """Marks all members on a lost node as lost.
+
+        ``detector`` names the mechanism that detected the loss, and ``evidence`` what is known besides its silence.
+        """
         group, effects = self._group, list[Effect]()
         # The coordinator knows whether a rebooted node has started another store already.
         group.store_lost = group.store_lost or (node == group.store_node != "" and detector != REBOOTED)
@@ -108,7 +111,7 @@ class GroupFailures:
         for state in group.membership.on_node(node):
             lives = state.slot.member in group.membership.living
             if lives or (state.is_unheard and has_not_told):
-                effects += self._lost_with_node(now, state, state.incarnation or UNKNOWN, detector)
+                effects += self._lost_with_node(now, state, state.incarnation or UNKNOWN, detector, evidence)
                 state.presumed = lives and detector != REBOOTED
         return effects
 
@@ -121,8 +124,11 @@ class GroupFailures:
         living = [membership.members[slot.member] for slot in slots if slot.member in membership.living]
         return [effect for one in living for effect in self._lost_with_node(now, one, one.incarnation, COORDINATOR)]
 
-    def _lost_with_node(self, now: float, state: MemberState, incarnation: str, detector: str) -> list[Effect]:
-        what = {REBOOTED: "has rebooted", COORDINATOR: "has left the job"}.get(detector, "is gone")
+    def _lost_with_node(
+        self, now: float, state: MemberState, incarnation: str, detector: str, evidence: str = ""
+    ) -> list[Effect]:
+        what = {REBOOTED: "has rebooted", COORDINATOR: "has left the job"}.get(detector, IS_GONE)
+        what += f": {evidence}" if evidence else ""
         report = MemberLost(
             request=0,
             job=self._group.job,

@@ -90,6 +90,8 @@ class NodeWatch:
         """The status message shown while too many nodes are silent to declare any lost. Empty otherwise."""
         self.mass_suspicion = MASS_SUSPICION
         """The fraction of silent hosts above which the lighthouse suspects its own network."""
+        self.refusing: set[str] = set()
+        """The nodes among those last declared lost whose hosts are up, but refuse connections to their agents."""
         self._agent_grace = agent_grace
         self._shortest_interval = beat_interval
         self._hosts: Counter[str] = Counter()
@@ -252,6 +254,7 @@ class NodeWatch:
         if newly:
             effects += self._ask_others(now, newly)
         lost = [node.name for node in suspects if self._is_lost(node, now)]
+        self.refusing = {name for name in lost if self.nodes[name].verdict == "agent down"}
         for name in lost:
             self.forget(name)
         return effects, lost

@@ -17,7 +17,9 @@ def test_a_valid_time_is_the_same_everywhere(text: str, seconds: float) -> None:
     assert StateSettings.read(env).save_timeout == save_timeout(env) == writer.save_timeout(env) == seconds
 
 
-@pytest.mark.parametrize("setting", ["SEAMARK_SAVE_EVERY=5m", "SEAMARK_KEPT_SAVES=0", "SEAMARK_MAX_OVERHEAD=2"])
+@pytest.mark.parametrize(
+    "setting", ["SEAMARK_SAVE_EVERY=5m", "SEAMARK_KEPT_SAVES=0", "SEAMARK_MAX_OVERHEAD=2", "SEAMARK_HOST_TIMEOUT=0"]
+)
 def test_other_settings_of_the_state_are_checked_before_a_rank_starts(setting: str) -> None:
     with pytest.raises(click.UsageError, match=f"{setting} is not .*: set it to"):
         worker_environment({"SEAMARK_MIRROR_INTERFACE": "far0"}, [setting], role="", virtual_local_rank=False)

@@ -41,7 +41,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
-from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, is_saving, of_job, progress_line
+from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
@@ -99,7 +99,7 @@ class Follower:
         verbose: bool = False,
     ) -> None:
         self._verbose = verbose
-        self._events, self._recoveries = Events(), Recoveries()
+        self._events, self._recoveries, self._returns = Events(), Recoveries(), Returns()
         self._optional_requests: set[int] = set()
         """The numbers of the requests whose refusal must not end this command."""
         self._coordinator = coordinator
@@ -275,7 +275,9 @@ class Follower:
             new, self._pids = status.pids.items() - self._pids.items(), status.pids
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in new)
             self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN) if ranks else "")
-        if status.state == "RUNNING":
+        if back := self._returns.take(status):
+            self._print(of_job(status, back))
+        if status.state in ("STARTING", "RUNNING"):
             self._show_warnings(status)
         self._show_notes(status)
         self._signals.is_saving = is_saving(status)

@@ -16,6 +16,7 @@ from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.settings import AgentSettings
+from seamarkd.coordinator.model.silent_hosts import timeout_in
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 
@@ -52,7 +53,8 @@ class JoinedFollower(Follower):
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
         self._make_agent = partial(JoinedAgent, home, spec, settings, host)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
-        self._is_leaving = False
+        self._is_leaving = self._has_snapshots = False
+        self._environment = spec.env
         return self.run(spec, "", "", "", host.node)
 
     def _follow(self, status: JobStatus) -> JobStatus:
@@ -73,6 +75,17 @@ class JoinedFollower(Follower):
             raise LeftJob from None
         return status
 
+    def _show(self, status: JobStatus) -> None:
+        self._has_snapshots = status.tracked
+        super()._show(status)
+
+    def _master_timeout(self) -> float:
+        """Returns the seconds for which the master may be silent: by default, no less than it waits for this host."""
+        rendezvous = self._host.rendezvous
+        if rendezvous.is_timeout_given or not self._agent.runs_unwrapped_ranks:
+            return rendezvous.rejoin_timeout
+        return max(rendezvous.rejoin_timeout, timeout_in(self._environment, is_restart_cheap=self._has_snapshots))
+
     def _before_waiting(self, silence: float) -> None:
         is_silent = silence > FOLLOW_INTERVAL + 1.0
         if self._agent.refusal:
@@ -86,7 +99,7 @@ class JoinedFollower(Follower):
                 "seamark: the master was replaced. This host saves what it has in memory, and joins the new one"
             )
             raise NewMaster
-        if is_silent and silence > (limit := self._host.rendezvous.rejoin_timeout):
+        if is_silent and silence > (limit := self._master_timeout()):
             raise UnreachableError(
                 f"the master {self._host.rendezvous.master} has not answered for {limit:g} s, so this host has "
                 "stopped its ranks and tried to save their newest snapshot (seamark checkpoints list shows the saved "

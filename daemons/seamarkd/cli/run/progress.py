@@ -6,7 +6,7 @@ import re
 
 from rich.text import Text
 
-from seamark.protocol.messages import Incident, JobStatus
+from seamark.protocol.messages import SILENT_HOST, Incident, JobStatus
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import restarts_of, workers_called
 from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
@@ -42,6 +42,24 @@ class Events:
             return ""
         self._is_printed = self._is_interrupted = True
         return activity(status)
+
+
+class Returns:
+    """Reports that the silent hosts of a job are back, if the job continues without a restart."""
+
+    def __init__(self) -> None:
+        self._before: JobStatus | None = None
+
+    def take(self, status: JobStatus) -> str:
+        """Returns the text to print for this status, or an empty one."""
+        before, self._before = self._before, status
+        if before is None or before.wait is None or before.wait.kind != SILENT_HOST:
+            return ""
+        is_unharmed = (status.generation, status.incidents) == (before.generation, before.incidents)
+        is_over = status.wait is None or status.wait.kind != SILENT_HOST
+        if not is_over or not is_unharmed or status.state not in ("STARTING", "RUNNING", "SUCCEEDED"):
+            return ""
+        return f"{before.wait.text.removesuffix('silent')}back; the job continues without a restart"
 
 
 class Recoveries:

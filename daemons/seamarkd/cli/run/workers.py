@@ -21,6 +21,7 @@ from seamark._base.environment import (
     CHOSEN_THREADS,
     COMMAND,
     FROM_SCRATCH,
+    HOST_TIMEOUT,
     MIRROR_INTERFACE,
     REQUIRE_RESUME,
     RESUME_STEP,
@@ -29,6 +30,7 @@ from seamark._base.environment import (
     VIRTUAL_LOCAL_RANK,
     WORKER,
     outage_timeout,
+    timeout_setting,
 )
 from seamark._objects.locations import problem_with
 from seamark._worker.state_settings import StateSettings
@@ -155,6 +157,7 @@ def worker_environment(
         if reason := problem_with(env.get(name, "")):
             raise click.UsageError(f"{name}: {reason}")
     try:
+        timeout_setting(env, HOST_TIMEOUT)
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
         outage_timeout(env)

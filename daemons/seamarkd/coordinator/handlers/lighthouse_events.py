@@ -32,6 +32,7 @@ from seamarkd.common.detectors import (
     bad_step_in,
     hangs_with_its_job,
     is_bad_step,
+    is_only_silent,
 )
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE, first_line
@@ -43,6 +44,7 @@ from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
+from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import cause_of, count_fault, kind_of
@@ -78,6 +80,7 @@ class LighthouseEvents:
         reachability: Reachability,
         unseen_losses: UnseenLosses,
         quarantine: Quarantine,
+        waits: Waits,
     ) -> None:
         self._cluster = cluster
         self._shards = shards
@@ -88,6 +91,7 @@ class LighthouseEvents:
         self._reachability = reachability
         self._unseen_losses = unseen_losses
         self._quarantine = quarantine
+        self._waits = waits
         self._cursor = EventCursor()
 
     def handle(self, now: float, message: Message) -> list[Effect]:
@@ -179,6 +183,10 @@ class LighthouseEvents:
         job.last_event = (event.epoch, event.sequence)
         match event:
             case FailureEvent(group=group) if group == RANKS:
+                if is_only_silent(event.failure):
+                    waiting = self._waits.node_is_silent(now, job, event.failure.node)
+                    if waiting is not None:
+                        return waiting
                 asked = self._reachability.failed(now, job, event.failure)
                 effects = [*self._failure(now, job, event), *self._quarantine.failed(now, job, event.failure)]
                 return [*asked, *effects, *self._cluster.notify_followers(job)]

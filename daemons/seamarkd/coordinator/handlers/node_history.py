@@ -29,6 +29,7 @@ from seamarkd.coordinator.model.node_states import (
     with_fault,
 )
 from seamarkd.coordinator.model.quarantine import KEPT_FOR, SIGNS_KEPT, Sign, Trial
+from seamarkd.coordinator.model.silent_hosts import is_awaited
 
 log = logging.getLogger(__name__)
 
@@ -88,13 +89,15 @@ class NodeHistory:
         self._updated_at = now
         nodes = self._cluster.nodes
         used = self._cluster.used_slots() if any(node.draining for node in nodes.values()) else {}
-        cut_off = unreachable(self._cluster.links)
+        reasons = unreachable(self._cluster.links)
+        for job in self._cluster.jobs.values():
+            reasons |= dict.fromkeys(job.waits.silent_since, f"{SILENT}; job {job.spec.name} waits for it")
         for name, node in nodes.items():
             if not node.user and (self.is_present(name) or node.last_beat > self._heard.get(name, -math.inf)):
                 self._heard[name] = node.last_beat
                 evidence = self._cluster.quarantined.get(name, "")
                 state, reason = present_state(
-                    node.draining, node.unhealthy, used.get(name, 0), cut_off.get(name, ""), evidence
+                    node.draining, node.unhealthy, used.get(name, 0), reasons.get(name, ""), evidence
                 )
                 self._change(name, node.last_beat, state, reason, node.slots, node.address)
         self._miss_silent(now)
@@ -106,7 +109,10 @@ class NodeHistory:
         silent = [name for name in present if now - heard[name] >= NODE_SILENT]
         missed = [name for name in silent if self.records[name].state not in LEAVING]
         many = len(missed) > 1 and len(missed) > MANY * len(present)
+        all_jobs = self._cluster.jobs.values()
         for name in silent:
+            if name in missed and any(is_awaited(now, job, name, now - heard[name]) for job in all_jobs):
+                continue
             if name not in missed or not many or now - heard[name] >= MANY_SILENT:
                 jobs = self._cluster.jobs_on(name)
                 self._lose(now, name, heard[name], f"{SILENT}; it ran ranks of {listed(jobs)}" if jobs else SILENT)

@@ -110,7 +110,7 @@ class Spares:
                 due.append(job)
             effects += self._ask_for_imports(now, job)
         for job in sorted(due, key=lambda job: job.warm_review_at)[:REVIEWS_PER_TICK]:
-            effects += self._review(now, job, self._leaving(job))
+            effects += self._review(now, job, [*self._leaving(job), *job.waits.silent_since])
         return [*effects, *self._move_staying(now)]
 
     def drain_ordered(self, now: float, node: str) -> tuple[list[Effect], str]:

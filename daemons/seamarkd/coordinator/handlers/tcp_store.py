@@ -12,6 +12,7 @@ from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.job import Job, slots_by_node, take_store
 from seamarkd.coordinator.model.links import unreachable
+from seamarkd.coordinator.model.silent_hosts import waits_for_hosts
 
 MOVE_RETRY = 3.0
 """Seconds after which the coordinator asks again for a new TCPStore, if need be on another node."""
@@ -119,6 +120,13 @@ class TcpStores:
     def tick(self, now: float, job: Job) -> list[Effect]:
         """Repeats unanswered requests, and moves the store when its node is silent."""
         if now < job.store_check_at or job.state != "RUNNING":
+            return []
+        if (
+            waits_for_hosts(job)
+            and job.store_node in slots_by_node(job)
+            and not self._cluster.beats(now, job.store_node)
+        ):
+            # The ranks can't switch to another store. If the node stays away, they are restarted with a new one.
             return []
         # No event tells of a silent store node that has no worker of the job.
         others = any(self._cluster.beats(now, slot.node) for slot in job.slots)

@@ -106,8 +106,10 @@ class UnseenLosses:
 
         An event from the lighthouse could arrive after the restart and look like another fault.
         """
+        # A scheduler starts a new host under the name of a lost one.
+        what = "has rebooted or was replaced" if self._cluster.expected else "has rebooted"
         for slot in lost:
-            event = as_event(job, _loss(now, job, slot))
+            event = as_event(job, _loss(now, job, slot, what))
             self._cluster.add_failure(now, job, event, alone=not job.nodes_to_stop)
         return [persist(job)] if lost else []
 
@@ -166,7 +168,7 @@ def _host(address: str) -> str:
     return address.rpartition(":")[0]
 
 
-def _loss(now: float, job: Job, slot: Slot) -> Failure:
+def _loss(now: float, job: Job, slot: Slot, what: str) -> Failure:
     return Failure(
         kind="lost",
         member=slot.member,
@@ -174,7 +176,7 @@ def _loss(now: float, job: Job, slot: Slot) -> Failure:
         rank=slot.rank,
         node=slot.node,
         iteration=job.iteration,
-        cause=Cause(kind="node", text=f"node {slot.node} has rebooted"),
+        cause=Cause(kind="node", text=f"node {slot.node} {what}"),
         occurred_at=-1.0,
         detected_at=now,
         published_at=now,

@@ -2,42 +2,79 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import SILENT_HOST, Cause, Failure, JobProgress
+from msgspec.structs import replace
+
+from seamark.protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
 from seamarkd.common.detectors import COORDINATOR, NO_RANK_WORKS
 from seamarkd.coordinator.handlers.failures import Failures
-from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
+from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
+from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.interruptions import as_event
 from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.silent_hosts import host_timeout, waits_for_hosts
 from seamarkd.coordinator.model.waits import Judgement
+
+LONGEST_RETRANSMISSION = 120.0
+"""Linux doubles the pause between two retransmissions of a TCP segment up to this many seconds."""
 
 
 class Waits:
     """Handles the stalled ranks and silent hosts of jobs that run outside the restart wrapper."""
 
-    def __init__(self, cluster: Cluster, failures: Failures) -> None:
+    def __init__(self, cluster: Cluster, failures: Failures, silent_hosts: SilentHosts) -> None:
         self._cluster = cluster
         self._failures = failures
+        self._silent_hosts = silent_hosts
 
     def reported(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Records which ranks of one node are stalled. The next `tick` judges them, once for all nodes."""
         if job.state == "RUNNING":
-            job.waits.report(now, list(report.step), report.stalls)
+            limit = 0.0 if job.waits.silent_since else max(0.0, now - job.reconnected_by)
+            stalls = {member: [_at_most(limit, rank) for rank in ranks] for member, ranks in report.stalls.items()}
+            job.waits.report(now, list(report.step), stalls)
         return []
+
+    def node_is_silent(self, now: float, job: Job, node: str) -> list[Effect] | None:
+        """Handles the lighthouse's report of a silent node. Returns None if the job does not wait for the node."""
+        is_known = node in job.waits.silent_since
+        if not self._silent_hosts.suspect(now, job, node):
+            return None
+        return [] if is_known else [persist(job), *self.tick(now, job)]
+
+    def node_is_heard(self, now: float, node: str) -> None:
+        """Gives the ranks time to reconnect if a node's heartbeat ends a long silence. Call it before recording that.
+
+        A TCP connection may stall for as long again as it was cut, which must not count as a deadlock.
+        """
+        known = self._cluster.nodes.get(node)
+        if known is not None and now - known.last_beat < NODE_SILENT:
+            return
+        for job in map(self._cluster.jobs.__getitem__, self._cluster.jobs_on(node)):
+            since = known.last_beat if known is not None else job.waits.silent_since.get(node)
+            if since is not None:
+                job.reconnected_by = max(job.reconnected_by, now + min(now - since, LONGEST_RETRANSMISSION))
+
+    def changed(self, now: float, job: Job) -> list[Effect]:
+        """Ends the job's wait for silent nodes at once, if a message has stopped the job or shown its wrapper."""
+        return [] if waits_for_hosts(job) else self._silent_hosts.review(now, job)
 
     def tick(self, now: float, job: Job) -> list[Effect]:
         """Updates what the job waits for, and restarts it if that wait has expired."""
-        if job.state != "RUNNING":
+        before = job.waits.shown
+        effects = self._silent_hosts.review(now, job)
+        if job.state != "RUNNING" and not job.waits.silent_since:
             job.waits.forget_reports()
         if not job.waits.has_reports:
-            return []
-        before = job.waits.shown
+            return [*effects, *(self._cluster.notify_followers(job) if before else [])]
         has_ended = job.finished | job.failed | job.discarded
         slots = [slot for slot in job.slots if slot.member not in has_ended]
-        found = job.waits.judge(now, slots, job.last_step, host_timeout=0.0)
-        if found is not None and found.deadline.left <= 0 and found.wait.kind != SILENT_HOST:
-            return self._restart(now, job, found, slots[0].member)
-        return self._cluster.notify_followers(job) if before or job.waits.shown else []
+        found = job.waits.judge(now, slots, job.last_step, host_timeout(now, job))
+        if found is None or found.deadline.left > 0:
+            return [*effects, *(self._cluster.notify_followers(job) if before or job.waits.shown else [])]
+        if found.wait.kind == SILENT_HOST:
+            return [*effects, *self._silent_hosts.give_up(now, job)]
+        return [*effects, *self._restart(now, job, found, slots[0].member)]
 
     def _restart(self, now: float, job: Job, found: Judgement, member: str) -> list[Effect]:
         """Restarts a job that hangs. The incident names ``member`` until the ranks' stacks show the culprit."""
@@ -50,3 +87,8 @@ class Waits:
         job.waits.hung(job.last_step, deadline)
         job.waits.forget_reports()
         return self._failures.loop_hangs(now, job, why)
+
+
+def _at_most(limit: float, stall: Stall) -> Stall:
+    """Returns the report with times of at most ``limit`` seconds, to leave out the wait for a silent host."""
+    return replace(stall, seconds=min(stall.seconds, limit), idle=min(stall.idle, limit))

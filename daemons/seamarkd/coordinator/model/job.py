@@ -134,6 +134,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     last_step: int = 0
     last_step_date: float = -1.0
     commits_steps: bool = False
+    suspected_nodes: dict[str, float] = {}
 
 
 class Process(Struct):
@@ -251,6 +252,10 @@ class Job(Struct):
     """Whether a rank has reported a committed training step. If so, pings don't count as steps."""
     protection: JobProtection = field(default_factory=JobProtection)
     waits: JobWaits = field(default_factory=JobWaits)
+    suspected_nodes: dict[str, float] = field(default_factory=dict)
+    """When each node that the job waits for, or has just waited for, was last silent (``handlers/silent_hosts.py``)."""
+    reconnected_by: float = -math.inf
+    """When the ranks' connections should work again, after the last silence of a node."""
     interruption: Failure | None = None
     """Why all workers are being restarted, until that has its incident (``interruptions.py``)."""
     restarted_because: str = ""
@@ -430,7 +435,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         still_for=still_for(job, now),
         restarted_because=job.restarted_because,
         is_command=COMMAND in job.spec.env,
-        wait=job.waits.shown if job.state == "RUNNING" else None,
+        wait=job.waits.shown if job.state in ("STARTING", "RUNNING") else None,
     )
 
 

@@ -1,0 +1,59 @@
+"""The rule that decides which jobs wait for a silent host, and for how long. This module does no I/O.
+
+Silence proves nothing: the network may have failed for a second, or the host may be overloaded, and the ranks' own
+connections survive both. So a job waits if the loss of the host would restart all of its processes. A job that can
+replace the host's ranks, or continue without them, acts as soon as the lighthouse reports the host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from seamark._base.environment import HOST_TIMEOUT, timeout_setting
+from seamarkd.coordinator.model.job import Job, job_health, protection, slots_by_node
+from seamarkd.coordinator.model.policy import decide
+from seamarkd.coordinator.model.protection import NO_ROOM
+
+WITH_SNAPSHOTS = 30.0
+"""The default host timeout in seconds, if a restart repeats little work."""
+WITHOUT_SNAPSHOTS = 600.0
+"""The default host timeout in seconds, if a restart may repeat all work."""
+
+
+def timeout_in(environ: Mapping[str, str], *, is_restart_cheap: bool) -> float:
+    """Returns the seconds for which a job with this environment waits for a silent host; infinite for no limit."""
+    # The command of an earlier release does not check the setting.
+    with contextlib.suppress(ValueError):
+        if (seconds := timeout_setting(environ, HOST_TIMEOUT)) is not None:
+            return seconds or math.inf
+    return WITH_SNAPSHOTS if is_restart_cheap else WITHOUT_SNAPSHOTS
+
+
+def host_timeout(now: float, job: Job) -> float:
+    """Returns the seconds for which the job waits for a silent host; infinite for no limit."""
+    kept = protection(job, now) if job.tracked else None
+    has_snapshots = kept is not None and kept.dropped != NO_ROOM
+    return timeout_in(job.spec.env, is_restart_cheap=has_snapshots or job.state == "STARTING")
+
+
+def waits_for_hosts(job: Job) -> bool:
+    """Whether the job is starting or running, and uses neither the restart wrapper nor data shards."""
+    recovers_quickly = job.wrapped or job.spec.independent or job.shards is not None
+    return job.state in ("STARTING", "RUNNING") and not recovers_quickly
+
+
+def needs_restart_without(job: Job, nodes: Collection[str]) -> bool:
+    """Whether the loss of these nodes would restart all workers of the job."""
+    lost = {slot.member for slot in job.slots if slot.node in nodes} - job.finished
+    return decide("node-lost", job_health(replace(job, failed=job.failed | lost))) == "restart"
+
+
+def is_awaited(now: float, job: Job, node: str, silence: float) -> bool:
+    """Whether the job still waits for a node that has been silent for ``silence`` seconds."""
+    if not waits_for_hosts(job) or node not in slots_by_node(job):
+        return False
+    return node in job.waits.silent_since or silence < host_timeout(now, job)
