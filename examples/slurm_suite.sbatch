@@ -6,7 +6,7 @@
 #   sbatch --nodes 4 slurm_suite.sbatch --nproc-per-node 8 --log-dir logs train.py --steps 1000
 #
 # Its arguments are those of `seamark run`. It ends with that command's exit code. If the ranks were asked to save (143),
-# the job is queued again.
+# or the bucket can't be reached (2), the job is queued again.
 #SBATCH --job-name=seamark
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
@@ -112,8 +112,10 @@ elif ((code == 0)); then
 fi
 exec {life}>&-
 wait_for "$step"
-# Don't queue a cancelled job again.
-if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
+# Don't queue a cancelled job again. 2 means that a daemon or the bucket can't be reached. The limit ends a job whose
+# address is wrong.
+if ((code == 143 || (code == 2 && ${SLURM_RESTART_COUNT:-0} < 20))) &&
+    [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"
 fi
 exit "$code"

@@ -17,6 +17,7 @@ spec:
             rules:
               - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
               - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
+              # Other codes are retried up to backoffLimit, such as 2: a host or the bucket can't be reached.
               - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78]}}
           template:
             spec:

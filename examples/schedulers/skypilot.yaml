@@ -4,6 +4,7 @@ resources:
   accelerators: H100:8
   use_spot: true
   job_recovery:
+    # 2: a host or the bucket can't be reached. 143: preempted.
     recover_on_exit_codes: [2, 143]
 workdir: .
 secrets:

@@ -8,13 +8,18 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
+# srun would report a missing command with exit code 2.
+command -v seamark >/dev/null || { echo "seamark is not on the PATH" >&2 && exit 127; }
+
 # The two options keep srun from killing the hosts that are still saving when the first one exits.
 srun --kill-on-bad-exit=0 --wait=0 seamark run --auto-resume "$@"
 code=$?
 
 # In the last task of an array, SLURM_JOB_ID stands for the whole array.
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
-if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format=%T) == RUNNING ]]; then
+# 2 means that a host or the bucket can't be reached. The limit ends a job whose address is wrong.
+if ((code == 143 || (code == 2 && ${SLURM_RESTART_COUNT:-0} < 20))) &&
+    [[ $(squeue --noheader --jobs="$job" --format=%T) == RUNNING ]]; then
     scontrol requeue "$job"
 fi
 exit "$code"

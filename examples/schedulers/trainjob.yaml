@@ -5,6 +5,7 @@ metadata:
   name: train
 spec:
   # This runtime sets PET_NNODES, PET_NPROC_PER_NODE, PET_NODE_RANK, PET_MASTER_ADDR and PET_MASTER_PORT.
+  # By JobSet's defaults, a container restarts after every exit code but 0, until the job has had 6 failures.
   runtimeRef: {name: torch-distributed}
   trainer:
     numNodes: 4

@@ -113,6 +113,9 @@ LONGEST_SAVE_TIMEOUT = 86_400.0
 OUTAGE_TIMEOUT = "SEAMARK_OUTAGE_TIMEOUT"
 """User setting: the seconds for which a job that has trained retries errors of the network or of storage."""
 DEFAULT_OUTAGE_TIMEOUT = 900.0
+BUCKET_TIMEOUT = "SEAMARK_BUCKET_TIMEOUT"
+"""User setting: the seconds for which a request is retried while a bucket is unreachable or busy."""
+DEFAULT_BUCKET_TIMEOUT = 120.0
 PLAIN_LOOP_ROUTE = "#loops"
 """The suffix after the incarnation in the identity of a worker's socket for loops outside of the wrapper."""
 RESTART_ALL_EXIT_CODE = 119
@@ -171,6 +174,21 @@ def outage_timeout(environ: Mapping[str, str]) -> float:
     raise ValueError(
         f"{OUTAGE_TIMEOUT}={text} is not a valid timeout: set it to seconds, to 0 to wait for no outage, or to none"
     )
+
+
+def parse_bucket_timeout(text: str) -> float:
+    """Parses a bucket timeout in seconds. Raises a ValueError like `parse_save_timeout`."""
+    with contextlib.suppress(ValueError):
+        if 0 <= (seconds := float(text)) < math.inf:
+            return seconds
+    raise ValueError("is not a number of seconds: set it to 0 or more, such as 600")
+
+
+def bucket_timeout(environ: Mapping[str, str]) -> float:
+    """Returns the bucket timeout in seconds from ``environ``, or the default if it is unset or invalid."""
+    with contextlib.suppress(ValueError):
+        return parse_bucket_timeout(environ.get(BUCKET_TIMEOUT, ""))
+    return DEFAULT_BUCKET_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True)

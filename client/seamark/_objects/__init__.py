@@ -4,6 +4,7 @@ Objects are written once under a new name. They are never renamed, appended to, 
 
 store       the interface, which ``bucket`` and ``mount`` implement
 transfers   the process that talks to a bucket, with the ``credentials`` of its service
+outages     the rule for which errors may pass, and their messages
 locations   finds out whether a path or URL is object storage
 chunks      a large file as several objects and a manifest
 saves       the rules: which saves are complete, and which may be deleted

@@ -18,7 +18,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from seamark._base.environment import VERIFY_RUN, WORKER
+from seamark._base.environment import BUCKET_TIMEOUT, VERIFY_RUN, WORKER, bucket_timeout
+from seamark._objects import outages
 from seamark._objects.store import Listing, ObjectStore, StoreError
 
 HEAD = struct.Struct("<QQ")
@@ -28,12 +29,17 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.
 LONGEST_REQUEST, LONGEST_TRANSFER = 15.0, 600.0
 """Timeouts in seconds for one try of a small request, and of a large transfer."""
 LARGE = 1 << 20
+RETRYING = "retrying"
 
 _helpers: list[socket.socket] = []
 
 
 class BucketRequest(msgspec.Struct):
-    """A request to the transfer process. The reply has an error's name and message, both empty on success."""
+    """A request to the transfer process.
+
+    The reply has an error's name and message, both empty on success. If the request keeps failing for some seconds, a
+    reply with the name `RETRYING` and the cause comes before it.
+    """
 
     action: str
     url: str
@@ -70,19 +76,31 @@ class Bucket(ObjectStore):
         is_large = into is not None or sum(map(len, pieces)) > LARGE
         timeout = LONGEST_TRANSFER if is_large else LONGEST_REQUEST
         connection, failure = _Connection(), f"can't {action} objects in {self.location}"
+        patience = bucket_timeout(os.environ) if self.patience is None else self.patience
         with contextlib.suppress(ConnectionError):  # the wait reports it
-            send(connection.socket, BucketRequest(action, self.location, list(keys), self.patience, timeout), pieces)
-        deadline = time.monotonic() + self.patience + 2 * timeout
+            send(connection.socket, BucketRequest(action, self.location, list(keys), patience, timeout), pieces)
+        deadline = time.monotonic() + patience + 2 * timeout
 
-        def wait() -> bytearray | memoryview:
+        def next_reply() -> tuple[str, str, bytearray | memoryview]:
             try:
                 while not has_input(connection.socket, 0.1):
-                    if self.is_cancelled() or time.monotonic() > deadline:
+                    if self.is_cancelled():
                         raise StoreError(f"{failure}: there is no answer")
+                    if time.monotonic() > deadline:
+                        raise StoreError(f"{failure}: {outages.unreachable('there is no answer')}")
                 answer, data = receive(connection.socket, into)
             except ConnectionError:
                 raise StoreError(f"{failure}: the transfer process has exited") from None
             kind, text = msgspec.json.decode(answer)
+            return kind, text, data
+
+        def wait() -> bytearray | memoryview:
+            kind, text, data = next_reply()
+            if kind == RETRYING:
+                self._announce(f"can't be reached: {text}. Seamark keeps trying for {patience:g} s ({BUCKET_TIMEOUT})")
+                kind, text, data = next_reply()
+                if kind != "failed":
+                    self._announce("can be reached again")
             if kind:
                 raise {"missing": FileNotFoundError, "exists": FileExistsError}.get(kind, StoreError)(
                     f"{failure}: {text}"
@@ -90,6 +108,11 @@ class Bucket(ObjectStore):
             return data
 
         return wait
+
+    def _announce(self, news: str) -> None:
+        if self.patience is None:
+            # Without the folder, all ranks and requests have the same text, which the terminal shows once.
+            outages.announce(f"the objects in {'/'.join(self.location.split('/')[:3])} {news}")
 
 
 class _Connection:

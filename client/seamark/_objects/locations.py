@@ -11,7 +11,7 @@ import secrets
 from seamark._base import urls
 from seamark._objects.bucket import Bucket
 from seamark._objects.mount import Mount, driver_at
-from seamark._objects.store import PATIENCE, ObjectStore, StoreError
+from seamark._objects.store import ObjectStore, StoreError
 
 SCHEMES = ("s3", "gs", "az")
 OF_OBJECTS = re.compile(r"owner-\d{6}|record-\w+-\d+\.jsonl")
@@ -36,7 +36,7 @@ def problem_with(location: str) -> str:
     return ""
 
 
-def store_at(location: str, patience: float = PATIENCE) -> ObjectStore | None:
+def store_at(location: str, patience: float | None = None) -> ObjectStore | None:
     """The store at a URL or on a mounted bucket; None for an ordinary directory.
 
     A directory keeps the format of its contents, so a bucket's copy on a disk and an older run on a mount both resume.
@@ -55,7 +55,7 @@ def store_at(location: str, patience: float = PATIENCE) -> ObjectStore | None:
     return None
 
 
-def any_store(location: str, patience: float = PATIENCE) -> ObjectStore:
+def any_store(location: str, patience: float | None = None) -> ObjectStore:
     """Returns a store for listing and writing small files at ``location``, even if it is an ordinary directory."""
     return store_at(location, patience) or Mount(os.path.abspath(location))
 

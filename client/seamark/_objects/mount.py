@@ -12,11 +12,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from seamark._base.files import fsync
+from seamark._objects.outages import unreachable
 from seamark._objects.store import Listing, ObjectStore, StoreError
 
 DRIVERS = re.compile("rclone|gcsfuse|s3fs|goofys|geesefs|blobfuse|mountpoint-s3")
 CACHING_DRIVERS = ("rclone", "geesefs")
 """The drivers that may have a write-back cache. The others have uploaded a file by the time ``close`` returns."""
+OUTAGE_ERRORS = (errno.EIO, errno.ENOTCONN, errno.ETIMEDOUT, errno.ECONNABORTED, errno.ECONNREFUSED)
+"""How a mount fails if its service does not answer, or if its driver has died."""
 
 
 def driver_of(path: str, mounts: str) -> str:
@@ -111,4 +114,7 @@ class Mount(ObjectStore):
         except (FileNotFoundError, FileExistsError):
             raise
         except OSError as error:
-            raise StoreError(f"can't {action} {self.location}: {error.strerror or error}") from error
+            cause = str(error.strerror or error)
+            if error.errno in OUTAGE_ERRORS and driver_at(self.location):
+                cause = unreachable(cause)
+            raise StoreError(f"can't {action} {self.location}: {cause}") from error

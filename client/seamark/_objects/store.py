@@ -6,9 +6,6 @@ import abc
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-PATIENCE = 120.0
-"""Seconds for which a request is retried while the service is unavailable or busy."""
-
 
 class StoreError(OSError):
     """A storage request failed, so the state of the objects is unknown. The message gives the location and cause."""
@@ -27,11 +24,16 @@ class ObjectStore(abc.ABC):
     A missing object raises FileNotFoundError, and any other failure raises `StoreError`. Methods that start a transfer
     return a function that waits for it, so one thread can have several transfers in flight.
 
+    Args:
+        location: the URL or the path.
+        patience: seconds for which a request is retried while the service is unavailable or busy. By default, this is
+            the user's setting, and the user is told about the wait.
+
     Attributes:
         is_cancelled: if it returns True, a wait ends with an error.
     """
 
-    def __init__(self, location: str, patience: float = PATIENCE) -> None:
+    def __init__(self, location: str, patience: float | None = None) -> None:
         self.location, self.patience = location, patience
         self.is_cancelled: Callable[[], bool] = bool
 

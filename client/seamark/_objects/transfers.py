@@ -9,7 +9,6 @@ import contextlib
 import functools
 import os
 import random
-import re
 import socket
 import threading
 import time
@@ -20,30 +19,37 @@ import msgspec
 from obstore import exceptions
 from obstore.store import from_url
 
-from seamark._objects.bucket import BucketRequest, has_input, receive, send
-from seamark._objects.credentials import options_for, without_secrets
+from seamark._objects.bucket import RETRYING, BucketRequest, has_input, receive, send
+from seamark._objects.credentials import options_for
+from seamark._objects.outages import diagnose
 from seamark._objects.store import Listing
 
-TRANSIENT = re.compile(r"status code: (5\d\d|408|409|429)|RequestTimeout|HTTP error|error decoding|body error")
-ADVICE = {
-    "40[13] |credential|token|privileges": "Check the credentials, which need list, read, write and delete access",
-    "NoSuchBucket|ContainerNotFound": "Create the bucket, or correct its name",
-    "redirect|AuthorizationHeaderMalformed": "Set AWS_REGION to the region of the bucket",
-    "error sending request": "The service does not answer: check its address and the network",
-}
 LONGEST_PAUSE = 4.0
+QUIET_RETRIES = 2.0
+"""Seconds for which a request is retried without telling the user, because a busy service often refuses a few."""
+FIRST_SILENCE, LONGEST_SILENCE = 5.0, 60.0
+"""Seconds for which the server may send nothing in the first try of a listing or download, and in later tries."""
+
+_options_for = functools.cache(options_for)
 
 
 @functools.cache
-def _store(bucket: str, timeout: float) -> Any:
+def _store(bucket: str, timeout: float, silence: float) -> Any:
     # Only an endpoint that the user has named can be without TLS.
-    client: Any = {"timeout": timedelta(seconds=timeout), "allow_http": True}
-    return from_url(bucket, client_options=client, retry_config={"max_retries": 0}, **options_for(bucket.split(":")[0]))
+    client: Any = {
+        "timeout": timedelta(seconds=timeout),
+        "read_timeout": timedelta(seconds=silence),
+        "allow_http": True,
+    }
+    options = _options_for(bucket.split(":")[0])
+    return from_url(bucket, client_options=client, retry_config={"max_retries": 0}, **options)
 
 
-def _perform(request: BucketRequest, data: Any) -> Any:
+def _perform(request: BucketRequest, data: Any, silence: float) -> Any:
     scheme, _, bucket, *folders = request.url.split("/")
-    store = _store(f"{scheme}//{bucket}", request.timeout)
+    # A server sends nothing while it receives an upload.
+    silence = min(silence, request.timeout) if request.action in ("list", "read") else request.timeout
+    store = _store(f"{scheme}//{bucket}", request.timeout, silence)
     keys = ["/".join(filter(None, (*folders, key))) for key in request.keys]
     if request.action == "list":
         found = store.list_with_delimiter(keys[0] or None)
@@ -62,27 +68,25 @@ def _perform(request: BucketRequest, data: Any) -> Any:
 
 
 def _answer(connection: socket.socket, request: BucketRequest, data: Any) -> tuple[tuple[str, str], Any]:
-    end, pause = time.monotonic() + request.patience, 0.1
+    began, pause, silence, has_told = time.monotonic(), 0.1, FIRST_SILENCE, False
     while True:
         try:
-            return ("", ""), _perform(request, data)
+            return ("", ""), _perform(request, data, silence)
         except exceptions.AlreadyExistsError:
             return ("exists", f"{request.keys[0]} exists"), b""
         except Exception as error:  # boto3 and obstore have many kinds
-            text = without_secrets(str(error), os.environ) or type(error).__name__
-            if isinstance(error, FileNotFoundError) and request.action == "read" and "NoSuchBucket" not in text:
+            found = diagnose(error, os.environ)
+            if isinstance(error, FileNotFoundError) and request.action == "read" and "NoSuchBucket" not in found.cause:
                 return ("missing", f"{request.keys[0]} is missing"), b""
-        if (
-            not TRANSIENT.search(text)
-            or time.monotonic() > end
-            or has_input(connection, random.uniform(pause, 2 * pause))
-        ):
-            advice = next((f". {cure}" for sign, cure in ADVICE.items() if re.search(sign, text)), "")
-            return (
-                "failed",
-                re.sub(r"^.*Error performing \w+ (\w+://[^/\s]+)\S* in .*? - ", r"\1: ", text) + advice,
-            ), b""
-        pause = min(2 * pause, LONGEST_PAUSE / 2)
+        seconds = time.monotonic() - began
+        if not found.is_retried or seconds > request.patience:
+            return ("failed", found.message(seconds)), b""
+        if seconds > QUIET_RETRIES and not has_told:
+            send(connection, (RETRYING, found.cause))
+            has_told = True
+        if has_input(connection, random.uniform(pause, 2 * pause)):
+            return ("failed", found.message(seconds)), b""
+        pause, silence = min(2 * pause, LONGEST_PAUSE / 2), LONGEST_SILENCE
 
 
 def _serve(descriptor: int) -> None:

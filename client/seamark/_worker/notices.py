@@ -15,6 +15,7 @@ from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
+from seamark._objects import outages
 from seamark.protocol import legacy
 
 log = logging.getLogger("seamark")
@@ -48,6 +49,10 @@ def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
     for handler in _handlers():
         if getattr(handler, "stream", None) not in (sys.stderr, sys.stdout) and log.isEnabledFor(logging.WARNING):
             handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
+
+
+# The layer of object storage is below this one.
+outages.LISTENERS.append(tell_user)
 
 
 def print_line(text: str) -> None:

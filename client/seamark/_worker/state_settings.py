@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from seamark._base.environment import (
+    BUCKET_TIMEOUT,
+    DEFAULT_BUCKET_TIMEOUT,
     DEFAULT_SAVE_TIMEOUT,
     KEEP_HOURS,
     KEPT_SAVES,
@@ -17,6 +19,7 @@ from seamark._base.environment import (
     MIRROR_INTERFACE,
     SAVE_EVERY,
     SAVE_TIMEOUT,
+    parse_bucket_timeout,
     parse_save_timeout,
 )
 from seamark.protocol.interfaces import interface_addresses
@@ -35,6 +38,7 @@ class StateSettings(NamedTuple):
         mirror_interface: the network interface for these copies; empty to use the same one as other Gloo groups.
         save_timeout: seconds that a save may take when the job is stopped.
         keep_hours: if set, one additional checkpoint is kept for each period of this many hours.
+        bucket_timeout: seconds for which a request to an unreachable bucket is retried.
     """
 
     max_overhead: Overhead = "auto"
@@ -44,6 +48,7 @@ class StateSettings(NamedTuple):
     mirror_interface: str = ""
     save_timeout: float = DEFAULT_SAVE_TIMEOUT
     keep_hours: float | None = None
+    bucket_timeout: float = DEFAULT_BUCKET_TIMEOUT
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
@@ -107,4 +112,5 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     MIRROR_EVERY: _seconds,
     MIRROR_INTERFACE: _interface,
     SAVE_TIMEOUT: parse_save_timeout,
+    BUCKET_TIMEOUT: parse_bucket_timeout,
 }

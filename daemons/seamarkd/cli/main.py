@@ -21,7 +21,7 @@ EXIT_CODES = """
 Exit codes:
   0    success                              64   the command line is wrong
   1    the job failed; there is a problem   78   a setting, file or directory can't be used
-  2    no daemon answers                    130  stopped by Ctrl-C
+  2    no daemon, host or bucket answers    130  stopped by Ctrl-C
   3    no restart helps (RestartAbort)      143  stopped by SIGTERM
 """
 

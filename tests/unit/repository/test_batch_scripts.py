@@ -1,4 +1,4 @@
-"""The example batch scripts keep the exit code of the ranks if a signal comes just when these end.
+"""The example batch scripts requeue the right jobs, also if a signal comes just when the ranks end.
 
 Slurm's commands are stand-ins here, because the real ones can't hit that moment. ``test_slurm.py`` runs the real ones.
 """
@@ -23,18 +23,32 @@ JOBS = 20
 """Not every job hits the moment."""
 
 
-@pytest.mark.parametrize("example", STAND_INS)
-def test_a_job_is_queued_again_if_sigterm_comes_as_its_ranks_end(tmp_path: Path, example: str) -> None:
-    commands = {"scancel": "", "squeue": "echo COMPLETING TimeLimit", "scontrol": 'echo "$@"', **STAND_INS[example]}
-    for name, text in commands.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / name).chmod(0o755)
-    env = {
-        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+def environment(directory: Path, commands: dict[str, str]) -> dict[str, str]:
+    for name, text in {"scancel": "", "scontrol": 'echo "$@"', **commands}.items():
+        (directory / name).write_text(f"#!/bin/sh\n{text}\n")
+        (directory / name).chmod(0o755)
+    return {
+        "PATH": f"{directory}:{os.environ['PATH']}",
         "SLURM_JOB_ID": "7",
         "SLURM_JOB_NODELIST": "n1",
         "SLURM_JOB_NUM_NODES": "1",
     }
+
+
+@pytest.mark.parametrize("example", ["schedulers/srun.sbatch", "slurm_suite.sbatch"])
+@pytest.mark.parametrize(("code", "restarts", "output"), [(2, 19, "requeue 7\n"), (2, 20, ""), (3, 0, "")])
+def test_a_job_whose_bucket_is_unreachable_is_queued_again_up_to_a_limit(
+    tmp_path: Path, example: str, code: int, restarts: int, output: str
+) -> None:
+    commands = {"squeue": "echo RUNNING", "srun": f"exit {code}", **STAND_INS.get(example, {})}
+    env = environment(tmp_path, commands | {"seamark": f"exit {code}"}) | {"SLURM_RESTART_COUNT": str(restarts)}
+    done = subprocess.run(["bash", ROOT / "examples" / example], env=env, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.returncode) == (output, code)
+
+
+@pytest.mark.parametrize("example", STAND_INS)
+def test_a_job_is_queued_again_if_sigterm_comes_as_its_ranks_end(tmp_path: Path, example: str) -> None:
+    env = environment(tmp_path, {"squeue": "echo COMPLETING TimeLimit", **STAND_INS[example]})
     command = ["bash", str(ROOT / "examples" / example)]
     jobs = [subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True, process_group=0) for _ in range(JOBS)]
     try:

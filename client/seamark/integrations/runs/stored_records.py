@@ -15,7 +15,7 @@ from collections.abc import Callable
 import msgspec
 
 from seamark._objects.locations import any_store
-from seamark._objects.store import PATIENCE, ObjectStore
+from seamark._objects.store import ObjectStore
 from seamark._worker import launched
 from seamark._worker.host_memory import Area
 from seamark.integrations.runs.names import checksum
@@ -41,7 +41,7 @@ def read(place: str) -> dict[str, bytes]:
         files = msgspec.msgpack.decode(header, type=dict[str, bytes]) if header else {}
         if not header or has_peers():
             with contextlib.suppress(*[OSError] * bool(header)):
-                _download(any_store(place, 0 if header else PATIENCE), files)
+                _download(any_store(place, 0 if header else None), files)
                 if area:
                     area.write_header(msgspec.msgpack.encode(files))
     return files

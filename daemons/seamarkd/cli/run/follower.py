@@ -23,6 +23,7 @@ from seamark._base.environment import TRAINER_DIR, save_timeout
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
+from seamark._objects import outages
 from seamark.protocol.codec import ProtocolError
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
@@ -398,7 +399,7 @@ class Follower:
                 self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
                 # The same command is not enough for a script that names its directory by the time.
                 self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
-        if status.result.startswith(HOSTS_MISSING):
+        if status.result.startswith(HOSTS_MISSING) or (has_failed and outages.UNREACHABLE in status.result):
             return UNREACHABLE
         if self._has_own_cluster and status.state == "CANCELLED" and CTRL_C not in status.result:
             # The command of another host has got SIGTERM or a preemption notice.

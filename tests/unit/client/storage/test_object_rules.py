@@ -9,6 +9,7 @@ import torch
 from seamark._objects.credentials import without_secrets
 from seamark._objects.locations import problem_with
 from seamark._objects.mount import driver_of
+from seamark._objects.outages import diagnose
 from seamark._objects.saves import Upload, superseded
 from seamark._storage.export import SavedModel
 from seamark.checkpointing.marks import CheckpointError
@@ -60,3 +61,18 @@ def test_an_export_refuses_shards_that_do_not_fit(offset, why):
 
 def test_an_export_says_that_frozen_weights_are_missing():
     assert "lacks 1 frozen" in str(saved_model((0, torch.ones(2)), **{" unchanged": {"m": {"base": 1}}}).warnings)
+
+
+@pytest.mark.parametrize(
+    ("details", "cause"),
+    [
+        ('ConnectError("dns error", Custom {})', "the host name can't be resolved"),
+        ("Os { code: 113, kind: HostUnreachable }", "there is no route to the host"),
+        ("something new", "HTTP error: error sending request"),
+    ],
+)
+def test_a_request_that_was_not_sent_is_an_outage_with_the_cause_from_the_debug_output(details, cause):
+    text = "Generic S3 error: Error performing GET https://store/b/k?sig=1 in 4ms - HTTP error: error sending request"
+    found = diagnose(Exception(f"{text}\n\nDebug source:\n{details}"), {})
+    assert (found.cause, found.is_retried, found.is_outage) == (f"https://store: {cause}", True, True)
+    assert "the bucket is unreachable" in found.message(120.0), "other releases look for this text"
