@@ -33,7 +33,8 @@ def train():
 
 (seamark.Wrapper(idle_timeout=1.0)(train) if sys.argv[2] == "wrapped" else train)()
 """
-OPTIONS = ("--env", "SEAMARK_IDLE_TIMEOUT=1", "--shutdown-timeout", "2")
+# The step timeout limits how often a tracked loop's wait is extended.
+OPTIONS = ("--env", "SEAMARK_WAIT_TIMEOUT=1", "--env", "SEAMARK_STEP_TIMEOUT=8", "--shutdown-timeout", "2")
 TOLD = {"tracked": "Seamark waits until", "wrapped": "has hung twice"}
 
 
