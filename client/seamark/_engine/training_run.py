@@ -49,10 +49,11 @@ from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import abort_job, report_save, report_training, tell_user
-from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
+from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
 from seamark._worker.state_settings import Overhead, StateSettings
 from seamark._worker.step_hooks import STEP_HOOKS, timed
+from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark")
@@ -388,7 +389,10 @@ class TrainingRun:
 
         Call it after `agree_on_end`.
         """
-        if self._last_vote().leaves:
+        leaves = self._last_vote().leaves
+        if (leaves or saves) and not on_all_ranks(not is_job_interrupted()):
+            return
+        if leaves:
             self.stop(state)
         elif saves:
             state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
@@ -423,7 +427,7 @@ class TrainingRun:
         later if another run needs the memory or the job does not succeed.
         """
         assert self._disk is not None
-        if not on_all_ranks(not has_failed()):
+        if not on_all_ranks(not _is_in_doubt()):
             return
         self._disk.cancel()
         self._secure(state)
@@ -434,12 +438,14 @@ class TrainingRun:
             self.stop(state)
 
     def _take_snapshot(self, state: TrackedState) -> None:
+        note_debugger_quit(False)
         state.before_snapshot()
         state.failures = self._pacing.failures._replace(is_stopped=False)
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
-        is_hidden |= has_failed()
-        if vote.leaves and not on_all_ranks(not has_failed()):
-            self._exit_at_sigterm(self.step, "the last snapshot is from before an internal error")
+        is_hidden |= _is_in_doubt()
+        if vote.leaves and not on_all_ranks(not _is_in_doubt()):
+            cause = "Ctrl-C" if is_job_interrupted() else "an internal error"
+            self._exit_at_sigterm(self.step, f"the last snapshot is from before {cause}")
         elif vote.leaves and on_all_ranks(not is_hidden):
             self.check(state)
             self.stop(state)
@@ -595,6 +601,11 @@ class TrainingRun:
             self.leave()
 
 
+def _is_in_doubt() -> bool:
+    """Returns whether the state must not be saved any more, because an error or Ctrl-C may have cut a step short."""
+    return has_failed() or is_job_interrupted()
+
+
 def _uneven(ranks: str) -> UnevenLoop:
     return UnevenLoop(
         f"the loop has ended on {ranks} of {world_size()} ranks, but the others started another step: "
@@ -608,7 +619,7 @@ def has_got_sigterm() -> bool:
     After the first call, SIGTERM no longer terminates the process. Outside the main thread, which alone can handle
     signals, this only returns False.
     """
-    return threading.current_thread() is threading.main_thread() and preempted()
+    return threading.current_thread() is threading.main_thread() and defer_sigterm()
 
 
 @contextlib.contextmanager

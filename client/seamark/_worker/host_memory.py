@@ -30,6 +30,8 @@ SAVE_ORDER = "save order "
 """An area with this name prefix tells the fork server to write an emergency checkpoint when the job ends."""
 
 _WINDOW = 1 << 41
+INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = _WINDOW - 1, _WINDOW - 2, _WINDOW - 3
+"""The offsets of flags that the daemons also use (``user_stops.py``). Each is one byte, so it needs no lock."""
 _DATA = _WINDOW // 2
 _HEADERS = (0, _DATA // 2)
 """The two offsets at which headers are written alternately, so that an interrupted write leaves the previous one."""
@@ -200,6 +202,17 @@ class HostMemory:
     def headers(self, prefix: str) -> list[bytes]:
         """Returns the non-empty headers of the areas whose names start with ``prefix``."""
         return [header for area in self.areas(prefix).values() if (header := area.read_header())]
+
+    def has_flag(self, offset: int) -> bool:
+        """Returns whether a flag is set. Flags belong to the whole file, not to a namespace."""
+        with contextlib.suppress(OSError):
+            return any(os.pread(self._fd, 1, offset))
+        return False
+
+    def set_flag(self, offset: int, value: bool = True) -> None:
+        """Sets or clears a flag, unless the file can't be written."""
+        with contextlib.suppress(OSError):
+            os.pwrite(self._fd, bytes([value]), offset)
 
     def used_bytes(self) -> int:
         """Returns the total bytes of data allocated in this namespace."""

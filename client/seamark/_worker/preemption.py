@@ -13,6 +13,7 @@ from types import FrameType
 
 from seamark._base.exceptions import RestartInterrupt
 from seamark._worker.notices import tell_user
+from seamark._worker.user_stops import ask_for_sigterm
 
 EXIT_CODE = 143
 """128 + SIGTERM, as a shell reports it."""
@@ -21,6 +22,7 @@ log = logging.getLogger("seamark")
 _sigterm_received = False
 _handler_installed = False
 _fork_hook_installed = False
+_has_asked_for_sigterm = False
 _save: Callable[[], object] | None = None
 _call_at_ping: Callable[[Callable[[], None]], None] | None = None
 _atomic: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -40,7 +42,7 @@ def on_preemption(save: Callable[[], object]) -> None:
     have the ranks decide together by passing ``preempted()`` through an ``all_reduce``.
 
     Call this function in the main thread. Calling it again replaces ``save``. If the script has its own SIGTERM
-    handler, that handler runs first.
+    handler, that handler runs first. From this call on, Ctrl-C in ``seamark run`` also sends SIGTERM.
 
     Args:
         save: writes the checkpoint, for example with ``seamark.checkpoints.save``.
@@ -50,6 +52,7 @@ def on_preemption(save: Callable[[], object]) -> None:
     """
     global _save
     _install_handler()
+    ask_for_sigterm()
     _save = save
     _schedule()
 
@@ -58,11 +61,21 @@ def preempted() -> bool:
     """Return whether this process has received SIGTERM.
 
     Use this in a loop that saves a checkpoint and exits by itself. Call it once before the loop: the first call
-    installs a signal handler, after which SIGTERM no longer terminates the process.
+    installs a signal handler, after which SIGTERM no longer terminates the process, and Ctrl-C in ``seamark run``
+    also sends SIGTERM.
 
     Raises:
         RuntimeError: the first call was not made in the main thread.
     """
+    global _has_asked_for_sigterm
+    if not _has_asked_for_sigterm:
+        _has_asked_for_sigterm = True
+        ask_for_sigterm()
+    return defer_sigterm()
+
+
+def defer_sigterm() -> bool:
+    """Like `preempted`, but leaves Ctrl-C as it is. Use it in loops whose snapshots outlive the process."""
     _install_handler()
     return _sigterm_received
 

@@ -17,6 +17,7 @@ from seamark._worker.call import Call
 from seamark._worker.canaries import worker_page
 from seamark._worker.interrupt import Interrupter
 from seamark._worker.notices import tell_user
+from seamark._worker.user_stops import is_job_interrupted
 
 if TYPE_CHECKING:
     from seamark._worker.unwrapped_loops import UnwrappedLoops
@@ -87,6 +88,9 @@ def why_no_rank() -> str:
 
     Call it when a run starts: it also registers a worker's subprocess as a rank.
     """
+    if is_job_interrupted():
+        # A new run would free the snapshots that the emergency checkpoint is written from.
+        return "the job was interrupted by Ctrl-C"
     return "" if _process.running else launched.begin_training()
 
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from seamark._base.patching import patch
 from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PATIENCE = 100
@@ -67,6 +68,8 @@ def stop_request() -> int:
     """The signal because of which the script may be stopping; 0 if there is none."""
     if signal.SIGTERM in _requests:
         return signal.SIGTERM
+    if is_job_interrupted():
+        return signal.SIGINT
     for number, (step, flags) in _requests.items():
         if any(is_set() for is_set in flags) if flags else STEP_HOOKS.step - step <= PATIENCE:
             return number
@@ -74,7 +77,8 @@ def stop_request() -> int:
 
 
 def forget_requests() -> None:
-    """Discards all stop requests except SIGTERM. Call it when a run reaches its last step."""
+    """Discards all stop requests except SIGTERM and Ctrl-C. Call it when a run reaches its last step."""
+    note_debugger_quit(False)
     for number in _requests.keys() - {signal.SIGTERM}:
         del _requests[number]
 

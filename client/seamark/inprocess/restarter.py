@@ -42,6 +42,7 @@ from seamark._worker.progress import Phase, Timeouts
 from seamark._worker.progress_signs import signs_of
 from seamark._worker.running_calls import running
 from seamark._worker.session import Session
+from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.failures.cuda import loses_context
 from seamark.failures.repeats import may_pass
@@ -210,6 +211,8 @@ class Restarter:
                 # Not a fault, although seamark.sharding.HostLeaves is also an Exception.
                 raise
             except Exception as error:
+                if has_quit_debugger() and type(error).__name__ == "BdbQuit":
+                    raise RestartAbort(QUIT_REASON) from error
                 if not self._interrupter.aborted(quorum.iteration):
                     at = time.monotonic()
                     self._fn_exception = error

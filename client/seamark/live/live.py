@@ -24,6 +24,7 @@ from seamark._torch.ddp import before_each_new_ddp
 from seamark._torch.group import connect_ahead, total
 from seamark._worker.call import Call
 from seamark._worker.notices import tell_user
+from seamark._worker.user_stops import ask_for_sigterm
 from seamark.live import equal_ranks
 from seamark.live.agreement import InMemory
 from seamark.live.live_state import Build, LiveState
@@ -137,6 +138,8 @@ class Live:
         where = caller.f_code.co_filename, caller.f_lineno
         self._begin_loop(until, where, variables_of(caller))
         del caller
+        # At SIGTERM the loop saves its next commit. Its snapshots are rare, because the replicas keep the state.
+        ask_for_sigterm()
         first, skipped = self.step, 0
         try:
             while self.step < until:

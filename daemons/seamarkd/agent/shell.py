@@ -40,6 +40,7 @@ from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import (
     AnswerLogs,
     Effect,
+    EndGrace,
     EndWorker,
     ForgetExit,
     Introduce,
@@ -296,6 +297,8 @@ class AgentShell:
                     self._log_answers.ask(question)
                 case StopJobHere():
                     self._tasks.spawn(self._stopper.stop(effect))
+                case EndGrace(job):
+                    self._tasks.spawn(self._stopper.end_grace(job))
                 case SkipSave(job):
                     self._tasks.spawn(self._stopper.skip_save(job))
                 case ForgetExit(job, member, incarnation):

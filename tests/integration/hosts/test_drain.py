@@ -198,7 +198,7 @@ def test_an_agent_that_is_told_to_end_gives_its_workers_half_a_minute(two: Suite
     log = two.state / "log" / "supervisord.log"
     wait_for("its exit code", lambda: f"exited: {name} (exit status 143; expected)" in log.read_text())
     assert two.programs()[name].pid == 0, "143 is an end that is meant"
-    deaf.process.send_signal(signal.SIGINT)  # its other ranks have 10 s then, and 30 after SIGTERM
+    deaf.process.send_signal(signal.SIGINT)  # its other ranks ignore only SIGTERM
     two.command("up", "--agents", "2")
     job.wait_world(2, 2)
     (job.home / "finish").touch()

@@ -152,3 +152,15 @@ def test_an_order_to_stop_may_leave_the_workers_more_time() -> None:
         limits[grace] = {order.grace for order in orders if isinstance(order, StopWorkers)}
         assert there.jobs["job"].stop_deadline == 1.0 + (grace or STOP_GRACE) + NODE_SILENT
     assert limits == {0.0: {STOP_GRACE}, 30.0: {30.0}}
+
+
+def test_ctrl_c_and_the_kill_that_follows_reach_every_node() -> None:
+    there, first = coordinator(), StopJob(1, "job", "Ctrl-C", 30.0, preempted=True, interrupt=True)
+
+    def orders(request: StopJob) -> list[tuple[bool, bool, bool]]:
+        messages = [message for _, message in sent(there.handle(1.0, b"operator", request))]
+        return [(one.interrupt, one.kill, one.no_save) for one in messages if isinstance(one, StopWorkers)]
+
+    assert orders(first) == [(True, False, False)] * 2
+    assert orders(first) == []
+    assert orders(replace(first, kill=True)) == [(False, True, False)] * 2

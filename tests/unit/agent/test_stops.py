@@ -22,7 +22,7 @@ from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.core import Agent
-from seamarkd.agent.rules.effects import Effect, SkipSave, StopJobHere, ToCoordinator
+from seamarkd.agent.rules.effects import Effect, EndGrace, SkipSave, StopJobHere, ToCoordinator
 from seamarkd.agent.rules.state import ProcessId
 from support.job_specs import job_spec
 
@@ -81,6 +81,15 @@ def test_a_later_order_skips_the_last_save_for_good() -> None:
     assert SkipSave("job") in core.from_coordinator(0.0, StopWorkers(7, "job", 0, 0.0, final=True, no_save=True))
     core.from_coordinator(0.0, order)
     assert not core.stops.wants_save("job")
+
+
+def test_ctrl_c_interrupts_the_workers_once_and_a_later_order_kills_them() -> None:
+    core, order = Agent("here", lambda: "i0"), StopWorkers(7, "job", 0, 30.0, final=True, interrupt=True)
+    core.from_coordinator(0.0, PrepareJob(3, SPEC, store=False))
+    assert core.from_coordinator(0.0, order)[1:] == [StopJobHere("job", 0, 30.0, final=True, interrupt=True)]
+    assert core.from_coordinator(1.0, order)[1:] == []
+    assert core.from_coordinator(2.0, StopWorkers(7, "job", 0, 10.0, final=True, kill=True))[1:] == [EndGrace("job")]
+    assert core.stops.wants_save("job")
 
 
 @pytest.mark.parametrize(("own", "notice", "grace"), [("", 30, 30), ("5", 30, 5), ("90", 60, 90), ("90", 115, 115)])

@@ -7,11 +7,21 @@ import sys
 from types import FrameType
 
 import pytest
+from msgspec.structs import replace
 
 from seamark.protocol.codec import encode
 from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob
-from seamarkd.cli.run.job_signals import MAX_IGNORED, REPEAT_AFTER, SECOND_CTRL_C_WITHIN, JobSignals
+from seamarkd.cli.run.job_signals import (
+    KILL_AFTER,
+    MAX_IGNORED,
+    REPEAT_AFTER,
+    SECOND_CTRL_C_WITHIN,
+    JobSignals,
+    ctrl_c_interrupts,
+)
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
+
+INTERRUPT = StopJob(1, "job", "Ctrl-C", PREEMPTION_GRACE, preempted=True, interrupt=True)
 
 
 def asked(signals: JobSignals, now: float, heard_at: float = 0.0, *, older: bool = False) -> list[Message]:
@@ -45,7 +55,7 @@ def test_a_stop_request_is_repeated_and_has_no_new_fields_for_an_older_coordinat
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_on_a_terminal_only_a_second_ctrl_c_stops_the_job(terminal: bool) -> None:
+def test_on_a_terminal_only_a_second_ctrl_c_stops_a_job_of_a_standing_cluster(terminal: bool) -> None:
     signals = JobSignals("job", terminal=terminal)
     note = signals.received(0.0, signal.SIGINT)
     assert note.startswith("press Ctrl-C again") is terminal
@@ -53,8 +63,39 @@ def test_on_a_terminal_only_a_second_ctrl_c_stops_the_job(terminal: bool) -> Non
     if terminal:
         late = SECOND_CTRL_C_WITHIN
         assert signals.received(late, signal.SIGINT), "that was too late for a second one"
-        assert signals.received(late + 1.0, signal.SIGINT) == ""
-        assert asked(signals, late + 1.0) == [StopJob(1, "job", "Ctrl-C")]
+        assert signals.received(late + 1.0, signal.SIGINT).startswith("Ctrl-C: ")
+        assert asked(signals, late + 1.0) == [INTERRUPT]
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_the_first_ctrl_c_interrupts_quick_repeats_do_nothing_and_later_ones_kill_and_skip(terminal: bool) -> None:
+    signals = JobSignals("job", terminal=terminal, is_launcher=True)
+    assert "the ranks have 30 s to end" in signals.received(0.0, signal.SIGINT)
+    assert asked(signals, 0.0) == [INTERRUPT]
+    assert [signals.received(at, signal.SIGINT) for at in (0.001, 0.3, KILL_AFTER - 0.1)] == ["", "", ""]
+    assert asked(signals, KILL_AFTER - 0.1) == []
+    assert "killed" in signals.received(KILL_AFTER, signal.SIGINT)
+    signals.received(KILL_AFTER + 0.2, signal.SIGINT)
+    assert asked(signals, KILL_AFTER + 0.2) == [replace(INTERRUPT, kill=True)]
+    signals.received(2 * KILL_AFTER, signal.SIGINT)
+    assert asked(signals, 2 * KILL_AFTER) == [replace(INTERRUPT, kill=True, no_save=True)]
+
+
+def test_a_later_ctrl_c_skips_the_emergency_checkpoint_that_the_job_waits_for() -> None:
+    signals = JobSignals("job", terminal=True, is_launcher=True)
+    signals.received(0.0, signal.SIGINT)
+    signals.is_saving = True
+    signals.received(1.0, signal.SIGINT)
+    assert asked(signals, 1.0) == [INTERRUPT]
+    signals.received(KILL_AFTER, signal.SIGINT)
+    assert asked(signals, KILL_AFTER) == [replace(INTERRUPT, kill=True, no_save=True)]
+
+
+def test_the_setting_chooses_the_signal_of_ctrl_c() -> None:
+    values = ("", "interrupt", "terminate")
+    assert [ctrl_c_interrupts({"SEAMARK_CTRL_C": value}) for value in values] == [True, True, False]
+    with pytest.raises(ValueError, match="SEAMARK_CTRL_C=twice is not valid: set it to interrupt or terminate"):
+        ctrl_c_interrupts({"SEAMARK_CTRL_C": "twice"})
 
 
 def signal_in(messages: list[Message]) -> SignalJob:
@@ -164,8 +205,9 @@ def test_sigterm_promises_no_time_to_a_job_that_is_being_stopped() -> None:
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twice_does_not(terminal: bool) -> None:
-    signals = JobSignals("job", terminal=terminal)
+def test_with_sigterm_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twice_does_not(terminal: bool) -> None:
+    signals = JobSignals("job", terminal=terminal, is_launcher=True)
+    signals.interrupts = False
     for at in [0.0] * terminal + [1.0, 1.001]:
         signals.received(at, signal.SIGINT)
     assert asked(signals, 1.01) == [StopJob(1, "job", "Ctrl-C")]

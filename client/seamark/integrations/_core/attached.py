@@ -64,6 +64,7 @@ from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark._worker.step_hooks import timed
+from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations._core import found_trainings
 from seamark.integrations._core.attaching import Unsupported, reason_of, refuse
 from seamark.integrations._core.attributes import AttributeState, Holder
@@ -429,7 +430,8 @@ def _refuse_unsavable(problem: str) -> None:
 def _remove_at_exit(pid: int) -> None:
     def remove() -> None:
         # Python sets last_value when the script ends by an exception.
-        if os.getpid() == pid and all(_has_ended.values()) and not hasattr(sys, "last_value"):
+        is_cut_off = hasattr(sys, "last_value") or is_job_interrupted()
+        if os.getpid() == pid and all(_has_ended.values()) and not is_cut_off:
             for directory in _has_ended:
                 remove_saved_states(directory)
 

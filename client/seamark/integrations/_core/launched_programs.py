@@ -13,11 +13,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from seamark._base import main_script
+from seamark._base import debuggers, main_script
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import CHOSEN_THREADS
 from seamark._base.patching import before_call, replaced
-from seamark._worker import launched
+from seamark._worker import launched, user_stops
 from seamark.integrations import auto_resume
 from seamark.integrations._core.seeding import seed_as_at_first
 from seamark.integrations.own_loops import hooks
@@ -34,6 +34,7 @@ def install() -> None:
     if sys.argv[0] not in ("", "-", "-c", "-m") and not os.path.exists(sys.argv[0]):
         return
     auto_resume.install_hooks()
+    debuggers.call_at_quit(user_stops.note_debugger_quit)
     if "--multiprocessing-fork" in sys.argv:
         # Such a process gets its name and its arguments from its parent, just before it imports the script.
         spawn = "multiprocessing.spawn"

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import IO, Any
 
 from seamark._worker.notices import some, tell_user
+from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
 from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.logs import Logs
@@ -180,7 +181,8 @@ class Outputs:
         Returns an empty string if ``path`` itself should be read.
         """
         is_after_training = self.phase and not self.phase % 2 and self.is_own(path) and not self.is_hidden(path)
-        return self.first_reads.before_read(path, self.phase) if is_after_training else ""
+        # After Ctrl-C the loop has not finished, and the resumed run must read the version that it writes later.
+        return self.first_reads.before_read(path, self.phase) if is_after_training and not is_job_interrupted() else ""
 
     def before_load(self, path: str) -> None:
         """Records that rerun code loads a checkpoint from a later phase. After the initial setup, it also warns."""

@@ -29,6 +29,7 @@ from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError
 from seamark._worker import launched, preemption, script_handlers
 from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
+from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
 from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
@@ -250,7 +251,7 @@ class ScriptRun:
 
     def leave_unprotected(self) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``."""
-        if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved):
+        if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved) and not is_job_interrupted():
             self.note(UNPROTECTED)
             self.outputs.start_over(is_protected=False)
 
@@ -266,6 +267,8 @@ class ScriptRun:
             return preemption.EXIT_CODE
         if number:
             why = f"the script has stopped after {signal.Signals(number).name}. The same command resumes the run"
+        elif has_quit_debugger():
+            why = f"{QUIT_REASON}. The same command resumes the run"
         elif self._has_missed_state():
             why = (
                 "the script has ended before it reached the saved step. Its output may say why. If code at the start "
@@ -275,7 +278,8 @@ class ScriptRun:
         else:
             return 0
         self.is_unfinished = True
-        abort_job(f"the run has not finished: {why}")
+        if not is_job_interrupted():
+            abort_job(f"the run has not finished: {why}")
         return ABORT_EXIT_CODE
 
     def _has_missed_state(self) -> bool:
@@ -291,6 +295,8 @@ class ScriptRun:
         The last rank removes the run's record and states, so that the same command then trains from scratch.
         """
         if self.pid != os.getpid() or self.is_unfinished or self.is_in_custom_loop or preemption.has_sigterm():
+            return
+        if is_job_interrupted():
             return
         self.is_unfinished, self.outputs.is_on = True, False
         # The shell script that has chosen a name may go on to use it.

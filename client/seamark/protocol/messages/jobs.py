@@ -248,6 +248,8 @@ class StopWorkers(Message, frozen=True):
     ``hangs``: the job hangs. Workers in loops of ``seamark.track`` first report their stacks.
     ``succeeded``: the job has succeeded, and needs no emergency checkpoint from the memory of its hosts.
     ``no_save``: the user does not wait for the emergency checkpoint. This also cancels one that is in progress.
+    ``interrupt``: the user has pressed Ctrl-C, so the workers get SIGINT instead of SIGTERM.
+    ``kill``: the user does not wait for the workers any longer. This also ends a grace period that has begun.
     """
 
     type_id = 58
@@ -262,9 +264,11 @@ class StopWorkers(Message, frozen=True):
     hangs: bool = False
     succeeded: bool = False
     no_save: bool = False
+    interrupt: bool = False
+    kill: bool = False
 
     def for_first_release(self) -> Self:
-        return replace(self, hangs=False, succeeded=False, no_save=False)
+        return replace(self, hangs=False, succeeded=False, no_save=False, interrupt=False, kill=False)
 
 
 class WorkersStopped(Message, frozen=True):

@@ -122,6 +122,8 @@ class StopJob(Message, frozen=True):
 
     ``preempted``: the job's own time to save replaces the usual 30 s of ``grace``, and a shorter time of a notice.
     ``no_save``: the newest snapshot is not saved. This also applies to a job that is ending already.
+    ``interrupt``: the workers get SIGINT instead of SIGTERM.
+    ``kill``: the workers get SIGKILL now. This also applies to a job that is ending already.
     """
 
     type_id = 43
@@ -133,6 +135,8 @@ class StopJob(Message, frozen=True):
     grace: Duration = 0.0
     preempted: bool = False
     no_save: bool = False
+    interrupt: bool = False
+    kill: bool = False
 
 
 class SignalJob(Message, frozen=True):

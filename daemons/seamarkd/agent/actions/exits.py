@@ -10,6 +10,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from seamark._worker.user_stops import QUIT_REASON
+from seamark.protocol.messages import AbortJob
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.orphans import Orphan
@@ -18,6 +20,7 @@ from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
 from seamarkd.agent.host.oom import OomKills
+from seamarkd.agent.keeper.base.memory import DEBUGGER_QUIT, has_flag
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
 from seamarkd.agent.rules.workers import hung_at_exit
@@ -87,6 +90,9 @@ class Exits:
             # Before the exit itself, whose consequences depend on this.
             self._perform([ToCoordinator(reached(job, page))])
             worker.close()
+            if status != 0 and has_flag(running.memory, DEBUGGER_QUIT):
+                # Also if this is another rank, which may fail before the one with the debugger has exited.
+                self._perform([ToCoordinator(AbortJob(job, ended.slot, ended.incarnation, QUIT_REASON))])
         if not running.workers:
             running.emptied.set()
         path = running.logs.pop(ended.incarnation, None)

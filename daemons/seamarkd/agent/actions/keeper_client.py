@@ -170,21 +170,34 @@ class KeeperClient:
         with contextlib.suppress(KeeperError):
             await self._ask({"type": "writer", **fields})
 
+    async def end_grace(self) -> None:
+        """Ends the grace period of the stop that is in progress. That stop reports any error."""
+        with contextlib.suppress(KeeperError):
+            await self.stop(0.0, final=False)
+
     async def stop(
-        self, grace: float, *, final: bool = True, hasty: bool = False, save: bool = True, save_timeout: float = 0.0
+        self,
+        grace: float,
+        *,
+        final: bool = True,
+        hasty: bool = False,
+        save: bool = True,
+        save_timeout: float = 0.0,
+        interrupt: bool = False,
     ) -> list[int]:
         """Ends all workers and the processes that they left: SIGTERM, and SIGKILL ``grace`` seconds later.
 
         With ``final`` the store and the fork server end too. If the fork server does not answer then, it is killed, and
         its workers keep running. With ``hasty``, the fork server does not wait for the destructors of a worker whose
         script has failed or exited, unless the worker has children or a file open for writing. With ``save``, a final
-        stop saves the newest snapshot, which may take ``save_timeout`` seconds longer.
+        stop saves the newest snapshot, which may take ``save_timeout`` seconds longer. With ``interrupt``, the workers
+        get SIGINT instead of SIGTERM, unless the fork server is of release 0.5.0 or older.
 
         Returns:
             the ids of processes that even SIGKILL did not end.
         """
         timeout = grace + save_timeout + STOP_TIMEOUT
-        request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty, "save": save}
+        request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty, "save": save, "interrupt": interrupt}
         if not final:
             return list((await self.connection.ask(request, timeout)).message["left"])
         self.connection.expect_close()

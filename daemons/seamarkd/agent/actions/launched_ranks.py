@@ -46,6 +46,7 @@ class LaunchedRanks:
 
     Attributes:
         failure: the first rank that has failed, and its exit status.
+        is_interrupted: whether the job is stopped by Ctrl-C, which the launcher handles by itself.
     """
 
     def __init__(self, pid: int, pidfd: int, page: ProgressPage, is_ending: Callable[[], bool]) -> None:
@@ -56,6 +57,7 @@ class LaunchedRanks:
         self._idle: dict[ListedRank, tuple[float, Verdict]] = {}
         self._had_ranks = False
         self.failure: tuple[ListedRank, int] | None = None
+        self.is_interrupted = False
 
     @property
     def page(self) -> ProgressPage:
@@ -146,7 +148,7 @@ class LaunchedRanks:
             # The stop of the job ends a rank that writes a checkpoint.
             for pidfd in (self._pidfd, *living):
                 _send(pidfd, signal.SIGKILL)
-        elif self.failure and not self.living():
+        elif self.failure and not self.living() and not self.is_interrupted:
             _send(self._pidfd, signal.SIGTERM)
 
 

@@ -86,12 +86,25 @@ class Stopper:
                 workers = running.workers.values()
                 launched = [rank.listed.pid for worker in workers for rank in worker.launched.living()]
                 await wait_for_checkpoints([*launched, *(worker.handle.process.pid for worker in workers)])
-            await self.end_job(order.job, running, order.grace, final=order.final)
+            # Orphans get SIGTERM, and can save only together with the other ranks.
+            interrupt = order.interrupt and not running.orphans
+            for worker in running.workers.values():
+                worker.launched.is_interrupted |= interrupt
+            await self.end_job(order.job, running, order.grace, final=order.final, interrupt=interrupt)
             if order.final:
                 self._jobs.remove(order.job)
             else:
                 await self._news.look(order.job)
         self._perform(self._core.stopped(time.monotonic(), order.job, final=order.final))
+
+    async def end_grace(self, job: str) -> None:
+        """Kills the workers of a job that is being stopped. Its emergency checkpoint is still written."""
+        if (running := self._jobs.get(job)) is None:
+            return
+        stops = [self._stop_orphans(job, running, 0.0)]
+        if running.keeper.done() and not running.keeper.cancelled() and running.keeper.exception() is None:
+            stops.append(running.keeper.result().end_grace())
+        await asyncio.gather(*stops)
 
     async def skip_save(self, job: str) -> None:
         """Cancels the emergency checkpoint of a job that is being stopped."""
@@ -125,8 +138,10 @@ class Stopper:
             ),
         )
 
-    async def end_job(self, job: str, running: RunningJob, grace: float, *, final: bool = True) -> None:
-        """Stops all of a job's workers with SIGTERM, followed by SIGKILL after ``grace`` seconds.
+    async def end_job(
+        self, job: str, running: RunningJob, grace: float, *, final: bool = True, interrupt: bool = False
+    ) -> None:
+        """Stops all of a job's workers with SIGTERM, or SIGINT if ``interrupt``, and SIGKILL after ``grace`` seconds.
 
         With ``final``, also stops the TCPStore server and the fork server.
         """
@@ -137,7 +152,8 @@ class Stopper:
             stops = [self._stop_keeper(job, running, grace, final=False)] if own else []
             await asyncio.gather(*stops, self._stop_orphans(job, running, grace))
         await asyncio.gather(
-            self._stop_keeper(job, running, grace, final=final), self._stop_orphans(job, running, grace)
+            self._stop_keeper(job, running, grace, final=final, interrupt=interrupt),
+            self._stop_orphans(job, running, grace),
         )
         # Again: the keeper may have been killed while it stopped them. The store ends last.
         await self._stop_orphans(job, running, grace)
@@ -161,7 +177,9 @@ class Stopper:
         except OSError as error:
             log.error("job %s: can't stop process %d: %s", job, orphan.handle.process.pid, error)
 
-    async def _stop_keeper(self, job: str, running: RunningJob, grace: float, *, final: bool) -> None:
+    async def _stop_keeper(
+        self, job: str, running: RunningJob, grace: float, *, final: bool, interrupt: bool = False
+    ) -> None:
         await running.recovered.wait()
         connecting = running.keeper
         known = self._core.node.jobs.get(job)
@@ -188,7 +206,9 @@ class Stopper:
             # A tracked job has its state in the hosts' memory, and stands still until its old ranks have ended.
             hasty = (running.tracked or running.was_tracked) and (not final or self._core.node.draining != "")
             save = self._core.stops.wants_save(job)
-            left = await keeper.stop(grace, final=final, hasty=hasty, save=save, save_timeout=seconds)
+            left = await keeper.stop(
+                grace, final=final, hasty=hasty, save=save, save_timeout=seconds, interrupt=interrupt
+            )
         except (KeeperError, OSError) as error:
             if running.keeper_ended:
                 # The job's end and the agent's own end came together, and the other one was first.

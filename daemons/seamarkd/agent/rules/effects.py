@@ -132,6 +132,7 @@ class StopJobHere(Struct, frozen=True):
 
     ``patience``: seconds that the workers have to end by themselves before they get a signal.
     ``hangs``: workers in plain loops are first asked for their stack traces.
+    ``interrupt``: the workers get SIGINT instead of SIGTERM.
     """
 
     job: str
@@ -140,6 +141,13 @@ class StopJobHere(Struct, frozen=True):
     final: bool
     patience: float = 0.0
     hangs: bool = False
+    interrupt: bool = False
+
+
+class EndGrace(Struct, frozen=True):
+    """Kill the workers of a job that is being stopped, without waiting for the rest of their grace period."""
+
+    job: str
 
 
 class SkipSave(Struct, frozen=True):
@@ -167,5 +175,6 @@ Effect: TypeAlias = (
     | Probe
     | AnswerLogs
     | StopJobHere
+    | EndGrace
     | SkipSave
 )

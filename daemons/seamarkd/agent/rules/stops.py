@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark.protocol.messages import JobAborted, KeepWarm, Message, PrepareJob, Roster, StopWorkers, WorkersStopped
-from seamarkd.agent.rules.effects import Effect, Remember, SkipSave, StopJobHere, TellWorkers, ToCoordinator
+from seamarkd.agent.rules.effects import Effect, EndGrace, Remember, SkipSave, StopJobHere, TellWorkers, ToCoordinator
 from seamarkd.agent.rules.state import Job, Node
 
 ABORT_PATIENCE = 3.0
@@ -70,14 +70,18 @@ class Stops:
             worker.end_ordered = True
         if under_way:
             # The coordinator repeats an order after a restart. It gets its answer when the job has stopped.
-            return [Remember(job.name), *([] if self.wants_save(job.name) else [SkipSave(job.name)])]
+            skip = [] if self.wants_save(job.name) else [SkipSave(job.name)]
+            return [Remember(job.name), *skip, *([EndGrace(job.name)] if order.kill else [])]
         # Workers of a node that drains were asked before, and keep the time that they were given.
         grace = self._node.grace_of(job.name) if was_asked and job.workers else order.grace
         if order.abort and self._node.listening(job.name):
             told = TellWorkers(job.name, JobAborted(job.name, order.abort))
             stop = StopJobHere(job.name, order.generation, grace, order.final, ABORT_PATIENCE)
             return [Remember(job.name), told, stop]
-        return [Remember(job.name), StopJobHere(job.name, order.generation, grace, order.final, hangs=order.hangs)]
+        # Workers that were asked before may be saving, and KeyboardInterrupt would end that.
+        interrupt = order.interrupt and not was_asked
+        stop = StopJobHere(job.name, order.generation, grace, order.final, hangs=order.hangs, interrupt=interrupt)
+        return [Remember(job.name), stop]
 
     def leave(self, job: Job) -> list[Effect]:
         """On a node that drains, stops the job's fork server and store once its last worker has ended."""

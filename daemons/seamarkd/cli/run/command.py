@@ -150,8 +150,8 @@ def run(
     \b
     Signals to this command:
       SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (SEAMARK_SAVE_TIMEOUT)
-      Ctrl-C            stops the job: each rank gets 10 s; on a terminal, press it twice within 5 s
-                        One more skips the emergency checkpoint, which saves the newest snapshot
+      Ctrl-C            stops the job and saves its newest snapshot: each rank gets KeyboardInterrupt and 30 s
+                        Another one kills the ranks. For a job of the cluster, press it twice within 5 s
       SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
     """
     given = given_options()
@@ -287,7 +287,14 @@ def run(
         return None if quiet else RankOutput(logs, shown)
 
     def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
-        follower = Follower(coordinator, job, output_of(spec), grace=given.shutdown_timeout, verbose=verbose)
+        follower = Follower(
+            coordinator,
+            job,
+            output_of(spec),
+            grace=given.shutdown_timeout,
+            verbose=verbose,
+            is_launcher=settings is None,
+        )
         with JobRecorder(spec, connect, follower):
             return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 

@@ -15,6 +15,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
+import click
 from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
@@ -40,7 +41,8 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamarkd.cli.run.job_signals import CTRL_C, JobSignals
+from seamarkd.cli.run.debugger_prompt import interrupt_prompt
+from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
 from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
@@ -88,6 +90,7 @@ class Follower:
         output: prints what the ranks write; None if that is not wanted.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
         verbose: also print each routine phase, and the progress at intervals.
+        is_launcher: whether the job runs in this command, and not on a standing cluster.
     """
 
     def __init__(
@@ -98,6 +101,7 @@ class Follower:
         *,
         grace: float | None = None,
         verbose: bool = False,
+        is_launcher: bool = False,
     ) -> None:
         self._verbose = verbose
         self._events, self._recoveries, self._returns = Events(), Recoveries(), Returns()
@@ -111,11 +115,14 @@ class Follower:
         self._output = output
         self._screen = output.screen if output else Lines()
         self._told_to_end = False
+        self._is_launcher = is_launcher
+        self._reader: int | None = None
+        """The pid of rank 0, if it may read this command's input."""
         self._has_own_cluster = False
         self._has_checkpoint_dir = False
         """Whether the user has named a checkpoint directory, and may look there after the run."""
         self._restart_warning = RestartWarning()
-        self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
+        self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace, is_launcher=is_launcher)
         self._shards = ShardProgress()
         self._continue_hint = ""
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
@@ -148,7 +155,7 @@ class Follower:
         run the same command, in which case another host may already have submitted the job.
         """
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
-        self._signals.save_timeout = save_timeout(spec.env)
+        self._signals.save_timeout, self._signals.interrupts = save_timeout(spec.env), ctrl_c_interrupts(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         try:
             return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
@@ -179,6 +186,10 @@ class Follower:
 
     def attach(self) -> int:
         """Follows a job that another command submitted; returns the command's exit code."""
+        try:
+            self._signals.interrupts = ctrl_c_interrupts(os.environ)
+        except ValueError as problem:
+            raise click.UsageError(str(problem)) from None
         return self._to_the_end(self._find_job, "")
 
     def _find_job(self) -> JobStatus:
@@ -269,6 +280,7 @@ class Follower:
 
     def _show(self, status: JobStatus) -> None:
         self.on_status(status)
+        self._reader = status.pids.get(f"{self._job}/0") if self._is_launcher and status.state == "RUNNING" else None
         self._show_restart(status)
         has_new_pids = status.pids != self._pids and len(status.pids) == status.world_size
         # Programs read the pids from a file or a pipe.
@@ -350,6 +362,8 @@ class Follower:
             self._console.print(styled(text) if isinstance(text, str) else text, soft_wrap=True)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        if signum == signal.SIGINT and self._reader and interrupt_prompt(self._screen.tail, self._reader):
+            return
         self._told_to_end |= signum in (signal.SIGINT, signal.SIGTERM)
         self._print(self._signals.received(time.monotonic(), signum))
 

@@ -108,7 +108,9 @@ class JobCluster:
             host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
             try:
                 with DaemonClient(self._coordinator, self._keys.member(master.incarnation)) as coordinator:
-                    follower = JoinedFollower(coordinator, master.job, output(own), grace=grace, verbose=verbose)
+                    follower = JoinedFollower(
+                        coordinator, master.job, output(own), grace=grace, verbose=verbose, is_launcher=True
+                    )
                     return follower.take_part(own, home, settings, host, self._incarnation)
             except LeftJob:
                 break

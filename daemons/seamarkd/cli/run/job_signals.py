@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import cast
 
 from msgspec import Struct
@@ -25,15 +25,27 @@ SAME_CTRL_C_WITHIN = 0.1
 
 timeout(1) and other wrappers deliver one SIGINT twice, which must not skip the emergency checkpoint.
 """
+KILL_AFTER = 2.0
+"""Seconds after an interrupt until another Ctrl-C kills the ranks. Many users press it several times out of habit."""
 SHORTEST_GRACE = 0.1
 """The min grace period in seconds. ``--shutdown-timeout 0`` uses it, because 0 in `StopJob` selects the default."""
 MAX_IGNORED = 3
 """The number of unanswered signal requests, while other replies arrive, after which an agent is assumed too old."""
 SIGTERM = "seamark run was told to end (SIGTERM)"
 CTRL_C = "Ctrl-C"
+CTRL_C_SETTING = "SEAMARK_CTRL_C"
+INTERRUPT, TERMINATE = "interrupt", "terminate"
+"""The values of that setting. With the second, Ctrl-C sends SIGTERM, as up to release 0.5.0."""
 
 Request = Callable[[int], Message]
 """A function that builds a request message from a request number."""
+
+
+def ctrl_c_interrupts(environ: Mapping[str, str]) -> bool:
+    """Returns whether Ctrl-C sends SIGINT to the ranks. Raises a ValueError if the setting is invalid."""
+    if (value := environ.get(CTRL_C_SETTING, "").strip() or INTERRUPT) not in (INTERRUPT, TERMINATE):
+        raise ValueError(f"{CTRL_C_SETTING}={value} is not valid: set it to {INTERRUPT} or {TERMINATE}")
+    return value == INTERRUPT
 
 
 class PendingSignal(Struct):
@@ -46,22 +58,31 @@ class PendingSignal(Struct):
 
 
 class JobSignals:
-    """The signals that one ``seamark run`` has received. On a terminal, only a second Ctrl-C stops the job.
+    """The signals that one ``seamark run`` has received.
 
-    One more Ctrl-C skips the emergency checkpoint.
+    Ctrl-C interrupts the ranks. Another one kills them, and skips the emergency checkpoint if the job waits for it.
 
-    ``grace``: seconds that the ranks have to end; None for the defaults.
+    Args:
+        job: the job's name.
+        terminal: whether the command writes to a terminal.
+        grace: seconds that the ranks have to end; None for the defaults.
+        is_launcher: whether the job runs in this command, as under torchrun. If it runs on a standing cluster, the user
+            may only want to stop watching, so on a terminal Ctrl-C has to be confirmed.
     """
 
-    def __init__(self, job: str, *, terminal: bool, grace: float | None = None) -> None:
+    def __init__(self, job: str, *, terminal: bool, grace: float | None = None, is_launcher: bool = False) -> None:
         self._job = job
         self.grace = None if grace is None else max(grace, SHORTEST_GRACE)
-        self._ctrl_c_needed = 2 if terminal else 1
+        self._terminal, self._is_launcher = terminal, is_launcher
         self._ctrl_c_times: list[float] = []
         self._stop_asked_at: float | None = None
         self._signals: dict[UserSignal, PendingSignal] = {}
         self._interrupted_at: float | None = None
-        self._no_save = self._no_save_asked = False
+        self._kill = self._no_save = False
+        self._asked = (False, False)
+        """The values of ``_kill`` and ``_no_save`` in the last request."""
+        self.interrupts = True
+        """Whether Ctrl-C sends SIGINT. Otherwise it sends SIGTERM, and another one only skips the checkpoint."""
         self.save_timeout = save_timeout(os.environ)
         """The save timeout in seconds, for display only. The coordinator reads it from the job's environment."""
         self.is_saving = False
@@ -80,18 +101,33 @@ class JobSignals:
             # Slurm, systemd and timeout(1) may send it twice: the second one does not extend the ranks' time.
             again, self.terminated = self.terminated, True
             return "" if again or self.stopping else f"SIGTERM: the ranks have {self._save_seconds:g} s to save"
-        if signum == signal.SIGINT and self._interrupted_at is not None:
-            self._no_save |= now - self._interrupted_at >= SAME_CTRL_C_WITHIN
-        elif signum == signal.SIGINT and self.is_saving:
+        if signum == signal.SIGINT:
+            return self._first_ctrl_c(now) if self._interrupted_at is None else self._again(now, self._interrupted_at)
+        # It replaces an earlier one that is still pending: like the kernel, a rank may get one signal for both.
+        self._signals[cast(UserSignal, signal.Signals(signum).name)] = PendingSignal(secrets.token_hex(8))
+        return ""
+
+    def _first_ctrl_c(self, now: float) -> str:
+        if self.is_saving:
             self._interrupted_at, self._no_save = now, True
-        elif signum == signal.SIGINT:
-            self._ctrl_c_times = [at for at in self._ctrl_c_times if now - at < SECOND_CTRL_C_WITHIN] + [now]
-            if len(self._ctrl_c_times) < self._ctrl_c_needed:
-                return f"press Ctrl-C again within {SECOND_CTRL_C_WITHIN:g} s to stop the job"
-            self._interrupted_at = now
-        else:
-            # It replaces an earlier one that is still pending: like the kernel, a rank may get one signal for both.
-            self._signals[cast(UserSignal, signal.Signals(signum).name)] = PendingSignal(secrets.token_hex(8))
+            return ""
+        self._ctrl_c_times = [at for at in self._ctrl_c_times if now - at < SECOND_CTRL_C_WITHIN] + [now]
+        if self._terminal and not (self._is_launcher and self.interrupts) and len(self._ctrl_c_times) < 2:
+            return f"press Ctrl-C again within {SECOND_CTRL_C_WITHIN:g} s to stop the job"
+        self._interrupted_at = now
+        if not self.interrupts:
+            return ""
+        time_left = "the job is stopping" if self.terminated else f"the ranks have {self._save_seconds:g} s to end"
+        return f"Ctrl-C: {time_left}. After {KILL_AFTER:g} s, another Ctrl-C kills the ranks"
+
+    def _again(self, now: float, before: float) -> str:
+        if not self.interrupts:
+            self._no_save |= now - before >= SAME_CTRL_C_WITHIN
+        elif now - before >= KILL_AFTER:
+            was_killed = self._kill
+            self._interrupted_at, self._kill = now, True
+            self._no_save |= self.is_saving or was_killed
+            return "" if was_killed else "Ctrl-C: the ranks are killed"
         return ""
 
     def due(self, now: float, heard_at: float, *, older: bool = False) -> tuple[list[Request], list[str]]:
@@ -145,13 +181,15 @@ class JobSignals:
     def _stop(self, now: float, *, older: bool) -> Request | None:
         before = self._stop_asked_at
         wanted = self.terminated or self._interrupted_at is not None
-        no_save = self._no_save
-        if not wanted or (before is not None and now < before + REPEAT_AFTER and no_save == self._no_save_asked):
+        kill, no_save = self._kill, self._no_save
+        if not wanted or (before is not None and now < before + REPEAT_AFTER and (kill, no_save) == self._asked):
             return None
-        self._stop_asked_at, self._no_save_asked = now, no_save
+        self._stop_asked_at, self._asked = now, (kill, no_save)
         reason = SIGTERM if self.terminated else CTRL_C
         if older:
             return lambda n: StopJob(n, self._job, reason)
-        preempted = self.terminated and self.grace is None
+        interrupt = self.interrupts and not self.terminated
+        # With this flag, the coordinator gives the ranks the job's own time to save.
+        preempted = (self.terminated or interrupt) and self.grace is None
         grace = PREEMPTION_GRACE if preempted else self.grace or 0.0
-        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save)
+        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill)

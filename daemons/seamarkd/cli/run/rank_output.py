@@ -31,6 +31,8 @@ POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
 STALLED_AFTER = 10.0
 """Seconds without a successful write after which the exiting command drops the remaining output."""
+TAIL_BYTES = 16
+"""Enough of the output to recognize a prompt."""
 AFTER_SIGNAL = 3.0
 """Seconds allowed for printing the remaining output after SIGINT or SIGTERM."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
@@ -86,6 +88,8 @@ class Lines:
     def __init__(self) -> None:
         self._last = b"\n"
         self._writer = (0, b"")
+        self.tail = b""
+        """The last bytes that the ranks have written."""
 
     @property
     def unfinished(self) -> bool:
@@ -101,7 +105,7 @@ class Lines:
         """Returns a rank's ``text`` with line prefixes added. A prefixed line never mixes output of several ranks."""
         before, self._writer = self._writer, (rank, prefix)
         newline = b"\n" if before != self._writer and (prefix or before[1]) and self.end() else b""
-        last, self._last = self._last, text[-1:]
+        last, self._last, self.tail = self._last, text[-1:], (self.tail + text[-TAIL_BYTES:])[-TAIL_BYTES:]
         return newline + (LINE_START.sub(lambda _: prefix, last + text)[1:] if prefix else text)
 
 

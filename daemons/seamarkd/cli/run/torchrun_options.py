@@ -83,7 +83,7 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
             "type": click.FloatRange(min=0.0),
             "variables": ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"],
             "metavar": "SECONDS",
-            "help": "How long the ranks may take to end after SIGTERM or Ctrl-C. Default: 30 and 10.",
+            "help": "How long the ranks may take to end after SIGTERM or Ctrl-C. Default: 30.",
         },
     ),
     (

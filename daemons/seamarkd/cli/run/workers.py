@@ -35,6 +35,7 @@ from seamark._base.environment import (
 from seamark._objects.locations import problem_with
 from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
+from seamarkd.cli.run.job_signals import ctrl_c_interrupts
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
 
@@ -141,7 +142,7 @@ def worker_environment(
         virtual_local_rank: each worker has LOCAL_RANK 0.
 
     Raises:
-        click.UsageError: an assignment has no name or no ``=``, or a setting for saves and snapshots is not valid.
+        click.UsageError: an assignment has no name or no ``=``, or a setting of the job is not valid.
     """
     env = dict(environ)
     # This environment variable may contain the password of the cluster's database.
@@ -161,6 +162,7 @@ def worker_environment(
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
         outage_timeout(env)
+        ctrl_c_interrupts(env)
     except ValueError as problem:
         raise click.UsageError(str(problem)) from None
     # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.

@@ -211,16 +211,16 @@ class UserRequests:
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
         """Cancels a job.
 
-        A repeated request can only skip the emergency checkpoint, and does not extend the deadline.
+        A repeated request can only kill the workers or skip the emergency checkpoint, and does not extend the deadline.
         """
         ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}")
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
         if effects and grace:
             job.stop_deadline += grace - STOP_GRACE
-            effects = [_with_grace(effect, grace) for effect in effects]
-        if request.no_save and job.state == "STOPPING":
-            order = replace(self._lifecycle.stop_order(job), no_save=True)
+            effects = [_with_grace(effect, grace, interrupt=request.interrupt) for effect in effects]
+        if (request.no_save or request.kill) and job.state == "STOPPING":
+            order = replace(self._lifecycle.stop_order(job), no_save=request.no_save, kill=request.kill)
             effects += [effect for node in sorted(job.nodes_to_stop) for effect in self._cluster.to_node(node, order)]
         return [*effects, Send(route, status(job, now, request.request))]
 
@@ -250,10 +250,10 @@ def _listed(job: JobStatus, room: int) -> JobStatus:
     return replace(job, log_tail=[], notes=notes, saved="", **texts)
 
 
-def _with_grace(effect: Effect, grace: float) -> Effect:
-    """Returns ``effect``, with the grace period set to ``grace`` seconds if it sends ``StopWorkers``."""
+def _with_grace(effect: Effect, grace: float, *, interrupt: bool) -> Effect:
+    """Returns ``effect``, with this grace period in seconds and this first signal if it sends ``StopWorkers``."""
     if isinstance(effect, Send) and isinstance(effect.message, StopWorkers):
-        return replace(effect, message=replace(effect.message, grace=grace))
+        return replace(effect, message=replace(effect.message, grace=grace, interrupt=interrupt))
     return effect
 
 

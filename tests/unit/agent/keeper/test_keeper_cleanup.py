@@ -252,6 +252,14 @@ def test_a_stop_asks_the_ranks_of_a_launcher_first_and_the_rest_when_they_have_e
     assert stop.signals(2.0, Alive({7}, set(), others)) == [Signal(7, TERM), Signal(21, TERM)]
 
 
+def test_after_ctrl_c_nothing_gets_sigterm_while_an_interrupted_process_lives() -> None:
+    stop = Stop(10.0, final=True)
+    assert stop.interrupt([7], [8]) == [Signal(7, signal.SIGINT, True), Signal(7, CONT, True)]
+    assert stop.signals(1.0, Alive({7}, set(), {7: 7, 8: 7, 20: 20})) == []
+    assert stop.signals(2.0, Alive(set(), set(), {8: 7, 20: 20})) == []
+    assert stop.signals(3.0, Alive(set(), set(), {20: 20})) == [Signal(20, TERM)]
+
+
 def test_a_resource_tracker_is_killed_last() -> None:
     stop, alive = Stop(10.0, final=False), Alive({7}, set(), {7: 7, 8: 7}, cleaners={8})
     assert stop.signals(10.0, alive) == [Signal(7, signal.SIGKILL)]

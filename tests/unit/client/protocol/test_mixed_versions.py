@@ -82,6 +82,7 @@ NEW = {
     *("JobProgress.tracked", "JobStatus.tracked", "StopWorkers.hangs", "Timeline.plain_loop", "Stamps.state_source"),
     *("NodeStatus.quarantine", "NodeEventsRequest", "NodeEvents", "NodeEvent"),
     *("StopWorkers.succeeded", "StopWorkers.no_save", "StopJob.preempted", "StopJob.no_save"),
+    *("StopWorkers.interrupt", "StopWorkers.kill", "StopJob.interrupt", "StopJob.kill"),
     *("Welcome.tell_code", "JobCode", "CodeAccepted"),
     *("Welcome.tell_warm", "KeepWarm", "WarmReport", "WarmOrder", "JobImports", "Acknowledged.note"),
     *("SharedState.hardware_fault",),

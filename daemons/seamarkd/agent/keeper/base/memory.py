@@ -1,7 +1,7 @@
 """The job's memory on this node: a memfd in which workers keep snapshots for their replacements.
 
 The fork server, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So
-a new fork server or agent finds it in /proc, by its name. Only workers write it (`seamark._worker.host_memory`).
+a new fork server or agent finds it in /proc, by its name. Workers write it (`seamark._worker.host_memory`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from .log import log_line
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 SAVE_ORDER = b"/save order "
+INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = (1 << 41) - 1, (1 << 41) - 2, (1 << 41) - 3
 NAMES_PAGE = 4096
 """Page size of the table of area names at the start of the job's memory. No name crosses a page boundary."""
 
@@ -62,6 +63,23 @@ def has_save_order(memory: int | None) -> bool:
         if SAVE_ORDER in names:
             return True
         at += NAMES_PAGE
+    return False
+
+
+def has_flag(memory: int | None, offset: int) -> bool:
+    """Whether a worker has set a flag in the job's memory."""
+    return memory is not None and any(os.pread(memory, 1, offset))
+
+
+def announce_interrupt(memory: int | None) -> bool:
+    """Tell the workers that SIGINT will end the job. Returns False if they must get SIGTERM instead.
+
+    A script may save only at SIGTERM. And without the flag, one that catches `KeyboardInterrupt` would count as
+    finished, and lose its checkpoints.
+    """
+    with contextlib.suppress(OSError):
+        if memory is not None and not has_flag(memory, SAVES_AT_SIGTERM):
+            return os.pwrite(memory, b"\1", INTERRUPTED) == 1
     return False
 
 

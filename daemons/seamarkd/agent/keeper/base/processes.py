@@ -48,6 +48,13 @@ def is_resource_tracker(pid: int) -> bool:
     return False
 
 
+def ignores(pid: int, number: int) -> bool:
+    """Whether the process ignores a signal. False if it is gone."""
+    with contextlib.suppress(OSError):
+        return bool(int(stat_fields(pid)[30]) >> (number - 1) & 1)
+    return False
+
+
 def show_command_line(argv: Sequence[str]) -> None:
     """Make ps, top and nvidia-smi show this command for the calling process, cut to the space that is there."""
     begin, end = map(int, stat_fields(os.getpid())[45:47])

@@ -21,7 +21,7 @@ from ..base.records import PROGRESS_FD, write_status
 from ..imports.first_import import hide_torch, use_threads
 from ..imports.import_log import ImportLog
 from ..imports.import_recorder import Recorder
-from ..shared import init_again, main_script, own_descriptor, source_files, torch_threads
+from ..shared import debuggers, init_again, main_script, own_descriptor, source_files, torch_threads
 from .stderr_copy import copy_stderr
 
 # As in seamark._base.environment.
@@ -104,6 +104,7 @@ class Worker:
             # The script's objects are freed at its end only if nothing else holds its module.
             self.head_start = None
         sys.argv = list(self.argv)
+        debuggers.call_at_quit(note_debugger_quit)
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
@@ -189,6 +190,13 @@ def report_if_outage(error: BaseException) -> None:
     # The job's interpreter needn't have Seamark, or this version of it.
     with contextlib.suppress(Exception):
         importlib.import_module("seamark._worker.outage_report").report_if_outage(error)
+
+
+def note_debugger_quit() -> None:
+    """Records that the user has quit a debugger, so that the failure which follows is not answered by a restart."""
+    # The job's interpreter needn't have Seamark, or this version of it.
+    with contextlib.suppress(ImportError):
+        importlib.import_module("seamark._worker.user_stops").note_debugger_quit()
 
 
 def prepare_main(main: ModuleType) -> None:

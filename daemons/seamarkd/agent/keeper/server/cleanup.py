@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from signal import SIGCONT, SIGKILL, SIGTERM
+from signal import SIGCONT, SIGINT, SIGKILL, SIGTERM
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -151,6 +151,8 @@ class Stop:
     """Whether the stop is urgent. If so, failed workers are killed in their destructors unless they have work left."""
     _launchers: set[int] = field(default_factory=set)
     """PIDs of launcher workers, which receive SIGTERM only after their ranks have exited."""
+    _interrupted: set[int] = field(default_factory=set)
+    """PIDs of the processes that may be handling Ctrl-C. No process gets SIGTERM while one of them lives."""
 
     def hasten(self, deadline: float, final: bool) -> None:
         """Apply another request to stop: the earlier deadline counts, and one final request makes the stop final."""
@@ -182,12 +184,20 @@ class Stop:
             found += [*(Signal(rank, SIGTERM) for rank in ranks), Signal(worker, SIGCONT, group=True)]
         return found
 
+    def interrupt(self, workers: Collection[int], reached: Iterable[int]) -> list[Signal]:
+        """Return the signals that begin a stop at Ctrl-C: SIGINT to each process group, as from a terminal or torchrun.
+
+        ``reached`` are the other processes that the signal reaches, directly or through a launcher.
+        """
+        self._interrupted = {*workers, *reached}
+        return [Signal(worker, number, group=True) for worker in workers for number in (SIGINT, SIGCONT)]
+
     def signals(self, now: float, alive: Alive) -> list[Signal]:
         """Return the signals due for the remaining processes: SIGTERM before the deadline, and SIGKILL after it."""
         if now >= self.deadline:
             spared = alive.cleaners if now < self.deadline + LEFTOVER_GRACE_SECONDS else ()
             return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final) if pid not in spared]
-        if alive.has_launched_ranks:
+        if alive.has_launched_ranks or not self._interrupted.isdisjoint(alive.all or ()):
             return []
         found: list[Signal] = []
         for pid, group in (alive.all or {}).items():

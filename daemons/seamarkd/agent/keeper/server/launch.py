@@ -40,7 +40,7 @@ class Launcher:
     """
 
     def __init__(self, environ: Mapping[str, str], preloaded: Preloaded, code: JobCode, memory: int | None) -> None:
-        self._memory = memory
+        self.memory = memory
         self.code = code
         self.writer = Writer(environ, code, memory)
         self._environ = environ
@@ -116,7 +116,7 @@ class Launcher:
             )
             self.code.restore()
             env |= self.code.variables(env)
-            memory = self._memory if isinstance(task, Worker) else None
+            memory = self.memory if isinstance(task, Worker) else None
             spec = ChildSpec(task, env, log, page, gate, flag(request, "stdin"), memory)
             forked_at = time.monotonic()
             if why_exec is not None:
@@ -128,8 +128,8 @@ class Launcher:
                 undo.pop_all()
                 if keeper_gate is not None:
                     os.close(keeper_gate)
-                if memory is None and self._memory is not None:
-                    os.close(self._memory)
+                if memory is None and self.memory is not None:
+                    os.close(self.memory)
                 return ForkedChild(lambda: spec)
             fork_seconds = time.monotonic() - forked_at
             undo.callback(os.kill, pid, signal.SIGKILL)

@@ -11,10 +11,12 @@ import time
 from collections.abc import Callable
 
 from ..base.log import log_line
+from ..base.memory import announce_interrupt
 from ..base.processes import (
     ReservedDescriptor,
     Signal,
     descendants,
+    ignores,
     is_dying,
     is_resource_tracker,
     kill,
@@ -407,7 +409,8 @@ class Keeper:
     def _on_stop(self, connection: Connection, request: Message) -> None:
         if not flag(request, "save", True):
             self._writer.skip(time.monotonic())
-        self._begin_stop(time.monotonic() + seconds(request, "grace"), flag(request, "final", True))
+        deadline = time.monotonic() + seconds(request, "grace")
+        self._begin_stop(deadline, flag(request, "final", True), interrupt=flag(request, "interrupt"))
         if self._stop is not None and flag(request, "hasty"):
             self._stop.hasty = True
         self._stop_requests.append((connection, request_id(request)))
@@ -442,7 +445,7 @@ class Keeper:
 
     # -- the stop ----------------------------------------------------------------------------------------
 
-    def _begin_stop(self, deadline: float, final: bool) -> None:
+    def _begin_stop(self, deadline: float, final: bool, *, interrupt: bool = False) -> None:
         if final:
             self._writer.begin()
             self._launcher.standbys.end()
@@ -453,8 +456,17 @@ class Keeper:
             self._search_failed = False
             self._stop = Stop(deadline, final)
             running = self._records.workers() - self._endings.keys()
-            send_signals(self._stop.first_signals(running, self._records.launched_ranks()))
+            if interrupt and announce_interrupt(self._launcher.memory):
+                send_signals(self._stop.interrupt(running, self._reached_by_interrupt(running)))
+            else:
+                send_signals(self._stop.first_signals(running, self._records.launched_ranks()))
         self._stop.hasten(deadline, final)
+
+    def _reached_by_interrupt(self, workers: set[int]) -> list[int]:
+        """The members of these workers' process groups that don't ignore SIGINT, and all launched ranks."""
+        members = [pid for pid, group in (self._descendants() or {}).items() if group in workers]
+        launched = [pid for ranks in self._records.launched_ranks().values() for pid in ranks]
+        return [*(pid for pid in members if not ignores(pid, signal.SIGINT)), *launched]
 
     def _advance_stop(self, stop: Stop, now: float) -> bool:
         """Advance a stop in progress. Returns True once a final stop is complete and the fork server must exit."""

@@ -5,6 +5,7 @@ was installed with this keeper. They may import only the standard library and, b
 
     after_import    calls a function when the script imports a module
     code_copy       makes the job's copy of Seamark
+    debuggers       notices when the user quits a debugger
     init_again      lets a script call `init_process_group` a second time
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
@@ -18,13 +19,23 @@ import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from seamark._base import after_import, code_copy, main_script, marks, own_descriptor, source_files, system_calls
+    from seamark._base import (
+        after_import,
+        code_copy,
+        debuggers,
+        main_script,
+        marks,
+        own_descriptor,
+        source_files,
+        system_calls,
+    )
     from seamark._torch import init_again, torch_threads
 
 __all__ = [
     "DIRECTORIES",
     "after_import",
     "code_copy",
+    "debuggers",
     "init_again",
     "main_script",
     "marks",

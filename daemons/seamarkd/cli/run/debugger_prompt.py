@@ -1,0 +1,33 @@
+"""Passes Ctrl-C to a debugger that waits at its prompt, where it only cancels the line, as under Python."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+PROMPT = re.compile(rb"(\(Pdb\+*\)|ipdb>) $")
+STDIN = 0
+
+
+def interrupt_prompt(last_line: bytes, pid: int) -> bool:
+    """Sends SIGINT to a rank if it waits at a debugger's prompt for this command's terminal. Returns whether it did.
+
+    Args:
+        last_line: the end of the ranks' output.
+        pid: the process of rank 0, which is the only one with input.
+    """
+    with suppress(OSError, ValueError, IndexError):
+        # The prompt stays on the screen after "continue", so the rank must also be blocked on the terminal.
+        if PROMPT.search(last_line) and os.isatty(STDIN) and _is_reading_stdin(pid):
+            os.kill(pid, signal.SIGINT)
+            return True
+    return False
+
+
+def _is_reading_stdin(pid: int) -> bool:
+    descriptor = int(Path(f"/proc/{pid}/syscall").read_text().split()[1], 16)
+    # The debugger of torch.distributed opens the terminal again, with another descriptor.
+    return os.path.samestat(os.stat(f"/proc/{pid}/fd/{descriptor}"), os.fstat(STDIN))
