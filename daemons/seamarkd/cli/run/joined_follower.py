@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from seamark.protocol.messages import JobSpec, JobStatus
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
+from seamarkd.common.host_timeout import timeout_in
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.settings import AgentSettings
-from seamarkd.coordinator.model.silent_hosts import timeout_in
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 

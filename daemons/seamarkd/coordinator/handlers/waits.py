@@ -54,6 +54,8 @@ class Waits:
             since = known.last_beat if known is not None else job.waits.silent_since.get(node)
             if since is not None:
                 job.reconnected_by = max(job.reconnected_by, now + min(now - since, LONGEST_RETRANSMISSION))
+                # A host that was suspended may report its stalled ranks just before its first heartbeat.
+                job.waits.report(now, [slot.member for slot in job.slots], {})
 
     def changed(self, now: float, job: Job) -> list[Effect]:
         """Ends the job's wait for silent nodes at once, if a message has stopped the job or shown its wrapper."""
