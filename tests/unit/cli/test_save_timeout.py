@@ -18,7 +18,15 @@ def test_a_valid_time_is_the_same_everywhere(text: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize(
-    "setting", ["SEAMARK_SAVE_EVERY=5m", "SEAMARK_KEPT_SAVES=0", "SEAMARK_MAX_OVERHEAD=2", "SEAMARK_HOST_TIMEOUT=0"]
+    "setting",
+    [
+        "SEAMARK_SAVE_EVERY=5m",
+        "SEAMARK_KEPT_SAVES=0",
+        "SEAMARK_MAX_OVERHEAD=2",
+        "SEAMARK_HOST_TIMEOUT=0",
+        "SEAMARK_WAIT_TIMEOUT=10m",
+        "SEAMARK_STOPPED_TIMEOUT=0",
+    ],
 )
 def test_other_settings_of_the_state_are_checked_before_a_rank_starts(setting: str) -> None:
     with pytest.raises(click.UsageError, match=f"{setting} is not .*: set it to"):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 
 from seamark.protocol.messages import (
+    ELSEWHERE,
     Cause,
     CoordinatorStatus,
     CurvePoint,
@@ -36,6 +37,7 @@ from seamark.protocol.messages import (
     Protection,
     Slowness,
     Stamps,
+    Wait,
 )
 from seamarkd.views.accounts import CLASSES, Accounts
 from seamarkd.views.status import assess
@@ -228,6 +230,15 @@ def test_the_replacement_of_one_process_is_no_restart_of_all() -> None:
         assert f"Restarts of all processes {said} " in text_of(html)
 
 
+def test_the_pages_say_for_whom_a_job_waits_and_until_when() -> None:
+    waits = job(wait=Wait(ELSEWHERE, "rank 1 waits at train.py:41 in upload", 60.0, 540.0, "SEAMARK_WAIT_TIMEOUT"))
+    for html in (
+        whole_page("job.html", {"view": job_view(waits, [], [], lambda _: None), "job": "train"}),
+        whole_page("overview.html", {"view": overview(coordinator(waits), lighthouse(), [])}),
+    ):
+        assert re.search(r"rank 1 waits at train.py:41 in upload. Seamark waits until [\d:]{8} \(9 min", text_of(html))
+
+
 def test_the_pages_count_the_nodes_of_a_command() -> None:
     command = job(is_command=True)
     html = whole_page("job.html", {"view": job_view(command, [], [], lambda _: None), "job": "train"})
@@ -396,6 +407,7 @@ def test_an_open_page_of_times_changes_and_its_sums_are_made_once(monkeypatch: p
     "trouble",
     [
         {"still_for": 45.0},
+        {"wait": Wait(ELSEWHERE, "rank 1 waits", 75.0)},
         {"protection": Protection(dropped="it takes no snapshots")},
         {"slowness": Slowness(1.0, NOW, 0.3, rank=1, node="gpu-01", computes=0.9, others_compute=0.2)},
     ],

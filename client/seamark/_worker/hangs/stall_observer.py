@@ -11,21 +11,22 @@ import os
 import threading
 from contextlib import suppress
 
+from seamark._base.proc import stat_fields
 from seamark._torch import gpu
 from seamark._torch.distributed import collectives_issued, given_group_timeout
 from seamark._torch.work_counts import ForwardProbe, batches_taken
 from seamark._worker.hangs.callstack import StackFrame, in_debugger, in_users_code, waits_for_ranks
 from seamark._worker.hangs.stacks import helper_calls, main_calls
 from seamark._worker.hangs.stall_timeouts import PAUSES, StallSettings, stall_timeouts
-from seamark._worker.hangs.thread_times import name_gloo_threads, thread_times
+from seamark._worker.hangs.thread_times import name_gloo_threads
 from seamark._worker.progress import Activity, ProgressPage, Timeouts
 
 OBSERVED_AFTER, PROBED_AFTER = 1 / 30, 1 / 4
 """The fractions of the shortest timeout after which a stall is observed, and after which forward passes are, too."""
 LONGEST_TURN = 3.0
 """The most seconds that count between two looks. A longer gap means that the process was stopped, which is no pause."""
-ASLEEP_SHARE = 0.01
-"""The fraction of one CPU below which the main thread counts as asleep."""
+LEAST_FAULTS = 100
+"""The page faults between two looks that show an allocation. NUMA balancing causes a few in a thread that spins."""
 
 
 class StallObserver:
@@ -41,7 +42,7 @@ class StallObserver:
         self._in_step = self._in_pause = 0.0
         """The seconds since the last step, and since the last progress of any kind."""
         self._counts: tuple[int, int, int] | None = None
-        self._main_seconds = 0.0
+        self._faults = self._ticks = 0
 
     def begin(self) -> None:
         """Publishes the timeouts of a loop that starts now."""
@@ -70,7 +71,7 @@ class StallObserver:
         elif self._in_step >= OBSERVED_AFTER * page.timeouts.shortest:
             # The script may destroy its process groups or its working directory at any moment.
             with suppress(OSError, RuntimeError):
-                self._observe(turn, has_run_python=signs != self._signs)
+                self._observe(has_run_python=signs != self._signs)
         # If the loop has just ended, the page may have the timeouts of a wrapped function.
         if (timeouts := self._timeouts()) != self._published and page.in_plain_loop:
             page.timeouts = self._published = timeouts
@@ -83,7 +84,7 @@ class StallObserver:
     def _timeouts(self) -> Timeouts:
         return stall_timeouts(self._settings, PAUSES, self._group_timeout, uses_gpu=gpu.is_used())
 
-    def _observe(self, turn: float, *, has_run_python: bool) -> None:
+    def _observe(self, *, has_run_python: bool) -> None:
         before, self._counts = self._counts, (batches_taken(), collectives_issued(), self._forward.passes)
         if before is None:
             name_gloo_threads()
@@ -93,23 +94,25 @@ class StallObserver:
         elif self._in_pause >= PROBED_AFTER * self._page.timeouts.shortest:
             self._forward.arm()
         calls, helpers = main_calls(), helper_calls()
-        is_asleep = self._is_asleep(turn)
+        is_blocked = self._is_blocked() and not has_run_python
         if in_debugger(calls) or any(map(in_debugger, helpers)):
             activity = Activity.DEBUGGER
-        elif has_run_python:
-            activity = Activity.ELSEWHERE
-        elif gpu.is_used():
-            # The driver spins while it waits, so CPU time says nothing here.
-            activity = Activity.COLLECTIVE if waits_for_ranks(calls, helpers) or gpu.is_busy() else Activity.ELSEWHERE
+        elif is_blocked and (waits_for_ranks(calls, helpers) or gpu.is_busy()):
+            activity = Activity.COLLECTIVE
         else:
-            activity = Activity.COLLECTIVE if is_asleep and waits_for_ranks(calls, helpers) else Activity.ELSEWHERE
+            activity = Activity.ELSEWHERE
         self._page.describe(activity, _line(calls))
 
-    def _is_asleep(self, turn: float) -> bool:
-        """Whether the main thread has slept since the last call, ``turn`` seconds ago."""
-        times, _ = thread_times(os.getpid())
-        before, self._main_seconds = self._main_seconds, times.get(threading.main_thread().native_id or 0, 0.0)
-        return self._main_seconds - before <= ASLEEP_SHARE * turn
+    def _is_blocked(self) -> bool:
+        """Whether the main thread has allocated no memory and used no CPU since the last call.
+
+        With a GPU the CPU time does not count, because the driver spins while it waits.
+        """
+        fields = stat_fields(f"/proc/self/task/{threading.main_thread().native_id}/stat")
+        faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
+        is_asleep, allocates = fields[0] == "S" and ticks == self._ticks, faults - self._faults >= LEAST_FAULTS
+        self._faults, self._ticks = faults, ticks
+        return not allocates and (is_asleep or gpu.is_used())
 
 
 def _line(calls: list[StackFrame]) -> str:

@@ -26,6 +26,7 @@ from seamark._base.environment import (
     REQUIRE_RESUME,
     RESUME_STEP,
     SEPARATE_STDERR,
+    STOPPED_TIMEOUT,
     TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
     WORKER,
@@ -33,6 +34,7 @@ from seamark._base.environment import (
     timeout_setting,
 )
 from seamark._objects.locations import problem_with
+from seamark._worker.hangs.stall_timeouts import StallSettings
 from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.cli.run.job_signals import ctrl_c_interrupts
@@ -159,6 +161,8 @@ def worker_environment(
             raise click.UsageError(f"{name}: {reason}")
     try:
         timeout_setting(env, HOST_TIMEOUT)
+        timeout_setting(env, STOPPED_TIMEOUT)
+        StallSettings.read(env)
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
         outage_timeout(env)

@@ -116,7 +116,7 @@ def judge(
         last = min(max(deadlocks, key=_left), max(steps, key=_left), key=_left)
     else:
         last = max(map(of_rank, ranks), key=_left)
-    named_after = 0.0 if kind == IN_DEBUGGER else max(rank.deadlock_timeout for rank in ranks) or NAMED_AFTER
+    named_after = max(rank.deadlock_timeout for rank in ranks) or NAMED_AFTER
     return _judgement(kind, _describe(awaited), seconds, last, named_after)
 
 
