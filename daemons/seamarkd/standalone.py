@@ -10,6 +10,7 @@ In a multi-host job, the master's daemons also listen on TCP, and every other ho
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import socket
@@ -23,6 +24,7 @@ from typing import Any, Self
 import zmq
 from msgspec import Struct
 
+from seamark._base.disk_space import NO_ROOM
 from seamark._base.system_calls import why_unsupported
 from seamark.protocol import keys
 from seamark.protocol.keys import Key
@@ -32,22 +34,19 @@ from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
+from seamarkd.agent.host.log_spool import LogSpools
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.rules.state import Node
 from seamarkd.agent.shell import AgentShell
-from seamarkd.common.host_clock import this_clock
-from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import longest_stop
-from seamarkd.config.directories import keep_from_cleaners, private, run_directory
+from seamarkd.config.directories import keep_from_cleaners, private, private_if_room, run_directory_with_room
 from seamarkd.config.rendezvous import PORT, Rendezvous
 from seamarkd.config.settings import AgentSettings
 from seamarkd.config.shared_secret import JobKeys
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
-from seamarkd.coordinator.model.job import on_clock, over
 from seamarkd.coordinator.shell import CoordinatorShell
-from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.coordinator.storage.standalone_database import StandaloneDatabase
 from seamarkd.errors import StateError
 from seamarkd.lighthouse import nodes
 from seamarkd.lighthouse.shell import LighthouseShell
@@ -72,6 +71,8 @@ LONGEST_SOCKET = "12345678/keeper-123456"
 KEEPERS_TIMEOUT = 5.0
 """Seconds to wait for the fork servers of a killed run, beyond the time that they need after SIGTERM."""
 POLL = 0.1
+DISK_RETRY = 1.0
+"""Seconds between two tries to write the job's address to a full disk."""
 FAREWELL_TIMEOUT = 8.0
 """Seconds that the master waits for the other hosts to learn the job's result."""
 
@@ -102,6 +103,7 @@ class EmbeddedDaemons(ABC):
         spec: the job.
         agent: the agent settings, which configure the health checks.
         host: this host's settings in a multi-host job, or None for a single-host job.
+        spools: take the ranks' output; None if the ranks write to their log files.
 
     Raises:
         DatabaseFileError: another run uses the directory.
@@ -109,14 +111,22 @@ class EmbeddedDaemons(ABC):
             system call.
     """
 
-    def __init__(self, state: Path, spec: JobSpec, agent: AgentSettings, host: JobHost | None = None) -> None:
+    def __init__(
+        self,
+        state: Path,
+        spec: JobSpec,
+        agent: AgentSettings,
+        host: JobHost | None = None,
+        spools: LogSpools | None = None,
+    ) -> None:
         if why := why_unsupported():
             raise StateError(why)
-        self._state = private(state)
+        self._state = private_if_room(state)
+        self._spools = spools
         self._spec = spec
         self._agent = agent
         self._host = host
-        base = run_directory()
+        base = run_directory_with_room()
         keep_from_cleaners(base)
         if len(os.fsencode(base / LONGEST_SOCKET)) > IPC_PATH_LIMIT:
             raise StateError(
@@ -179,6 +189,7 @@ class EmbeddedDaemons(ABC):
             stdin=True,
             health=HealthChecks.of(self._agent, self._state, self._run),
             logs=LogLimits(jobs_directory=str(jobs)),
+            spools=self._spools,
             local_command=self._spec if host else None,
         )
         try:
@@ -240,12 +251,13 @@ class Standalone(EmbeddedDaemons):
 
     async def _serve(self, context: zmq.Context[Any]) -> None:
         requests, events = lighthouse_address_of(self.coordinator), f"ipc://{self._run}/events"
-        database = Database(self._state / "manifest.db", standalone=True)
-        await self._clean_up_killed_run(database)
+        database = StandaloneDatabase(self._state / "manifest.db", self._run)
+        await self._clean_up_killed_run()
         beat_interval = nodes.BEAT_INTERVAL if self._host else BEAT_INTERVAL
         lighthouse = LighthouseShell(context, requests, events, EPOCH, beat_interval=beat_interval)
         coordinator = CoordinatorShell(context, self.coordinator, requests, events, database)
         coordinator.core.cluster.standalone = self._host is None
+        coordinator.core.cluster.outlives_job = False
         # The daemons share the loop, and whatever they do concerns the only job.
         report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
         address = self._state / ADDRESS_FILE
@@ -253,7 +265,10 @@ class Standalone(EmbeddedDaemons):
             if self._host:
                 self._admit_hosts(context, self._host, lighthouse, coordinator)
             agent = await self._start_agent(context, (requests, events, self.coordinator), self._state.parent)
-            address.write_text(self.coordinator)
+            while not _has_written(address, self.coordinator) and not self._stopping.is_set():
+                self._serving.set()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._stopping.wait(), DISK_RETRY)
             self._serving.set()
             await self._stopping.wait()
             await _wait_for_farewells(coordinator.core.cluster, agent.core.node.name)
@@ -261,7 +276,7 @@ class Standalone(EmbeddedDaemons):
         finally:
             await coordinator.close()
             lighthouse.close()
-        address.unlink()
+        address.unlink(missing_ok=True)
 
     def _admit_hosts(
         self, context: zmq.Context[Any], host: JobHost, lighthouse: LighthouseShell, coordinator: CoordinatorShell
@@ -284,10 +299,10 @@ class Standalone(EmbeddedDaemons):
                 f"each job its own --master-port or --rdzv-id, or choose the first port with {PORT} on every host"
             ) from None
 
-    async def _clean_up_killed_run(self, database: Database) -> None:
-        """Waits for the workers of a killed run of the same name, and marks its job as failed.
+    async def _clean_up_killed_run(self) -> None:
+        """Waits for the workers of a killed run of the same name.
 
-        The database can be opened only once, so no other run of this name is alive.
+        Call it with the database open. That can be opened only once, so no other run of this name is alive.
         """
         address = self._state / ADDRESS_FILE
         old_run = run_directory_of(address)
@@ -297,9 +312,6 @@ class Standalone(EmbeddedDaemons):
                 JobRecords(old_run / "jobs").remove(self._state.name)
                 shutil.rmtree(old_run, ignore_errors=True)
         address.unlink(missing_ok=True)
-        now = time.monotonic()
-        left = [on_clock(record, this_clock()) for record in database.jobs() if record.state not in ENDED]
-        database.commit([Persist(over(record, now), ()) for record in left])
 
     async def _wait_for_keepers(self, old_run: Path) -> None:
         leftovers = Leftovers(f"ipc://{old_run}/agent", old_run, ())
@@ -313,6 +325,18 @@ class Standalone(EmbeddedDaemons):
             await asyncio.sleep(POLL)
         # Workers whose fork server was killed, too.
         await asyncio.to_thread(leftovers.stop, 0.0)
+
+
+def _has_written(path: Path, text: str) -> bool:
+    """Writes a file, and returns False if its disk has no room for it."""
+    try:
+        private(path.parent)
+        path.write_text(text)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        return False
+    return True
 
 
 async def _wait_for_farewells(cluster: Cluster, own: str) -> None:

@@ -34,6 +34,7 @@ from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.availability import Availability
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.log_limits import LogLimits, LogWatch
+from seamarkd.agent.host.log_spool import LogSpools
 from seamarkd.agent.host.oom import OomKills, own_counter
 from seamarkd.agent.host.state_directory import JobRecords, remove_snapshots_of_killed_runs
 from seamarkd.agent.rules.core import Agent
@@ -89,6 +90,7 @@ class AgentShell:
         health: the checks that must pass before this node takes workers.
         gpus: the GPUs that jobs get; by default each job's own environment decides.
         stdin: rank 0 gets the standard input of this process.
+        spools: take the workers' output, if the jobs end with this process.
         local_command: the job as it was started on this host, if each host has its own ``seamark run``.
     """
 
@@ -112,6 +114,7 @@ class AgentShell:
         health: HealthChecks = HealthChecks(),  # noqa: B008 - frozen
         gpus: AgentGpus = AgentGpus(),  # noqa: B008 - frozen
         stdin: bool = False,
+        spools: LogSpools | None = None,
         local_command: JobSpec | None = None,
     ) -> None:
         self.core = core = Agent(node, lambda: secrets.token_hex(8))
@@ -123,7 +126,7 @@ class AgentShell:
         self._records = records.read()
         self._log_watch = LogWatch(logs.max_bytes, logs.jobs_directory)
         self._tasks = Tasks()
-        self._jobs = RunningJobs(core.node, records, self._log_watch, logs.jobs_directory)
+        self._jobs = RunningJobs(core.node, records, self._log_watch, logs.jobs_directory, spools)
         self._availability = Availability(core.node, self._perform, health, state / "draining")
         self._sockets = sockets = AgentSockets(
             context,

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from seamark.protocol.codec import ProtocolError
 from seamark.protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog
@@ -19,6 +20,9 @@ from seamarkd.agent.host.log_reading import Piece, log_files, read_from
 from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
+
+if TYPE_CHECKING:
+    from seamarkd.agent.host.log_spool import LogSpools
 
 ANSWER_TIMEOUT = 5.0
 """Seconds to wait for the coordinator, which itself waits about a second for a silent agent."""
@@ -95,13 +99,21 @@ class RankLogs:
         job: its name.
         directory: its log directory on this host; None if that is unknown.
         connect: makes a connection to the coordinator; None if only the files of this host are read.
+        spools: if given, they are read instead of the files.
 
     Attributes:
         refusal: why the coordinator has not answered the last listing; empty if it has.
         missing: why the last listing lacks logs of other hosts, a sentence for each reason.
     """
 
-    def __init__(self, job: str, directory: Path | None, connect: Callable[[], DaemonClient] | None) -> None:
+    def __init__(
+        self,
+        job: str,
+        directory: Path | None,
+        connect: Callable[[], DaemonClient] | None,
+        spools: LogSpools | None = None,
+    ) -> None:
+        self._spools = spools
         self._job = job
         self.directory = directory
         self._connect = connect
@@ -157,7 +169,11 @@ class RankLogs:
 
     def _update(self, listed: list[RankLog]) -> list[Log]:
         # The files come first, so that a log on this host is never read through the coordinator.
-        if self.directory is not None:
+        if self._spools is not None:
+            for spool in self._spools.all():
+                if spool.rank >= 0:
+                    self._logs.setdefault(str(spool.path), Log(spool.rank, spool.generation, spool.read))
+        elif self.directory is not None:
             with suppress(OSError):
                 self._add_files(self.directory)
         for file in listed:

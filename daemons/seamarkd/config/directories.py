@@ -6,17 +6,21 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from seamark._base.disk_space import NO_ROOM, is_out_of_room
 from seamark.protocol.default_addresses import check_owner, chosen_run_directory
-from seamarkd.errors import StateError
+from seamarkd.errors import NoRoomError, StateError
 
 MAX_JOB_NAME = 180
 """Maximum length of a job name, in bytes.
 
 The name is used for a directory (NAME_MAX is 255), and protocol messages allow 200 characters for name and rank.
 """
+IN_MEMORY = Path("/dev/shm")
+RUN_BYTES = 1 << 20
+"""The room that a standalone job needs in its run directory."""
 
 
 def run_directory() -> Path:
@@ -28,6 +32,18 @@ def run_directory() -> Path:
         StateError: the directory can't be created.
     """
     return for_sockets(chosen_run_directory(os.environ, os.geteuid()))
+
+
+def run_directory_with_room() -> Path:
+    """The run directory of a standalone job: the usual one, or one in memory if the disk of that is full.
+
+    Raises:
+        StateError: the directory can't be created.
+    """
+    usual = chosen_run_directory(os.environ, os.geteuid())
+    if is_out_of_room(usual, RUN_BYTES) and os.access(IN_MEMORY, os.W_OK):
+        return for_sockets(IN_MEMORY / f"seamark-run-{os.geteuid()}")
+    return for_sockets(usual)
 
 
 def state_directory() -> Path:
@@ -69,7 +85,16 @@ def _created(path: Path, purpose: str, advice: str) -> Path:
     except OSError as error:
         if error.errno is None:  # another user owns it
             raise
-        raise StateError(f"{path}, for {purpose}, can't be created ({error.strerror}): {advice}") from None
+        message = f"{path}, for {purpose}, can't be created ({error.strerror}): {advice}"
+        raise (NoRoomError(message, path) if error.errno in NO_ROOM else StateError(message)) from None
+
+
+def even_if_full(create: Callable[[], Path]) -> Path:
+    """Returns the directory that ``create`` makes, or only its path if a full disk prevents that."""
+    try:
+        return create()
+    except NoRoomError as error:
+        return error.path
 
 
 def chosen_state_directory(environ: Mapping[str, str], uid: int) -> Path:
@@ -100,6 +125,16 @@ def private(path: Path) -> Path:
     return path
 
 
+def private_if_room(path: Path) -> Path:
+    """Calls `private`, but returns the path without a directory if its disk is full."""
+    try:
+        return private(path)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        return path
+
+
 def keep_from_cleaners(directory: Path) -> None:
     """Locks a directory until this process ends: systemd-tmpfiles removes nothing in a locked directory."""
     with contextlib.suppress(OSError):  # the file system has no locks; removed files are created again
@@ -125,7 +160,8 @@ def standalone_directory() -> Path:
     In containers, users often have no home directory. A job that ends with its command needs none.
     """
     try:
-        return durable(state_directory() / "standalone")
+        # On a full disk, the job creates it later, so that its records are where other commands look.
+        return even_if_full(lambda: durable(even_if_full(state_directory) / "standalone"))
     except StateError:
         return run_directory() / "standalone"
 

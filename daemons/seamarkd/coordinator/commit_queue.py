@@ -6,7 +6,7 @@ kept. So the queue grows with the number of real changes, not with the number of
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TypeAlias
 
 from seamark.protocol.messages import (
@@ -61,6 +61,14 @@ def merge_changes(changes: Iterable[Change]) -> tuple[list[Persist | DeleteJob],
             change = Persist(change.record, tuple(incidents.values()), earlier.fresh, earlier.kept)
         jobs[name] = change
     return list(jobs.values()), list(records.values())
+
+
+def can_wait(batch: Iterable[Persist | DeleteJob], records: Collection[ShardChanges]) -> bool:
+    """Returns whether a standalone job may go on before these changes are durable.
+
+    Only its shards, and the copies of ``--books``, matter to a later job.
+    """
+    return not records and not any(isinstance(change, Persist) and change.record.books for change in batch)
 
 
 def shorten(effects: Iterable[Effect]) -> list[Effect]:

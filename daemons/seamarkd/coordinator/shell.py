@@ -2,7 +2,7 @@
 
 Commits run on a thread, so that an fsync does not delay a failure's event when the daemons share a process. Changes
 that come during a commit share the next transaction. Effects keep their order: those after a ``Persist`` wait until it
-is durable.
+is durable. The exception is a standalone job, which goes on without its records unless they concern shards.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from seamark.protocol.sockets import bind, connect, encrypted, make_socket
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock
 from seamarkd.common.jobs import ENDED
-from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
+from seamarkd.coordinator.commit_queue import Change, can_wait, merge_changes, shorten
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
 from seamarkd.coordinator.measures import measure
@@ -69,6 +69,7 @@ from seamarkd.coordinator.model.effects import (
     with_clock,
 )
 from seamarkd.coordinator.model.job import Job, on_clock, status
+from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.previous_run import load_previous_run
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.account_table import MOST_RECORDS, TIDY_INTERVAL
@@ -102,6 +103,10 @@ SHORTEN_FROM = 1_000
 SHORT_OUTAGE = 30.0
 """Seconds without the database server after which new jobs are refused. Until then their submissions get no answer, so
 that the commands repeat them."""
+UNSTORED = (
+    "the job's state and restarts can't be recorded for seamark status and seamark why. The job goes on, and they are "
+    "written if that works again before it ends"
+)
 UNCOMMITTED = (BeatAnswer, Decisions, Incidents, ListLogs, LogList, LogPiece, NodeEvents, ReadLog, Refused)
 """Messages that don't depend on a commit. They are sent at once."""
 
@@ -165,6 +170,9 @@ class CoordinatorShell:
         self._lighthouse = Channel(dealer, self._on_lighthouse, server=lighthouse)
         self._subscription = Channel(subscriber, self._on_lighthouse, server=events)
         self._waiting: deque[Effect] = deque()
+        self._unstored: list[Persist | DeleteJob] = []
+        """The changes of a standalone job that no effect waits for, and that the next commit tries again."""
+        self._has_told_unstored = False
         self._shorten_at = SHORTEN_FROM
         self._refused = ""
         """Why the last commit failed, until one succeeds."""
@@ -215,6 +223,7 @@ class CoordinatorShell:
     async def close(self) -> None:
         """Commits waiting changes, stops serving, and closes the database."""
         self._timer.cancel()
+        self._perform([], retries=True)
         if self._committer is not None:
             self._closing = True
             await self._committer
@@ -399,7 +408,8 @@ class CoordinatorShell:
             except Exception as error:
                 self.core.accounts.not_saved(records)
                 unexpected = None if isinstance(error, DatabaseFileError) else error
-                log.error("the accounts are not stored yet: %s", error, exc_info=unexpected)
+                level = logging.ERROR if unexpected or self.core.cluster.outlives_job else logging.INFO
+                log.log(level, "the accounts are not stored yet: %s", error, exc_info=unexpected)
 
     async def _report(self, route: bytes, request: ReportRequest) -> None:
         now = time.monotonic()
@@ -432,14 +442,15 @@ class CoordinatorShell:
         now = time.monotonic()
         self._clock = replace(self._clock, unix_offset=time.time() - now)
         self.core.cluster.unix_offset = self.core.accounts.unix_offset = self._clock.unix_offset
-        self._perform(self.core.tick(now))
+        self._perform(self.core.tick(now), retries=True)
         if self.core.history.has_unsaved and not self.core.cluster.trouble:
             self._run(self._save_nodes())
         if self.core.accounts.is_due(now) and not self.core.cluster.trouble and not self._saving_accounts.locked():
             self._run(self._save_accounts())
         self._backups.start_if_due()
 
-    def _perform(self, effects: list[Effect]) -> None:
+    def _perform(self, effects: list[Effect], *, retries: bool = False) -> None:
+        """Carries out ``effects`` in order. With ``retries``, changes that could not be stored are tried again."""
         if self.core.history.is_urgent and not self.core.cluster.trouble:
             self._run(self._save_nodes())
         for effect in effects:
@@ -451,7 +462,7 @@ class CoordinatorShell:
             self._shorten_queue()
         if self._committer is None or self._committer.done():
             self._send_ready()
-            if self._waiting:
+            if self._waiting or (retries and self._unstored):
                 self._committer = self._loop.create_task(self._commit())
                 watch(self._committer)
 
@@ -482,9 +493,10 @@ class CoordinatorShell:
                 raise AssertionError("a database change is committed, not sent")
 
     async def _commit(self) -> None:
-        while self._waiting:
-            batch, records = merge_changes(effect for effect in self._waiting if isinstance(effect, Change))
-            sends = deque(effect for effect in self._waiting if not isinstance(effect, Change))
+        while True:
+            changes = [*self._unstored, *(effect for effect in self._waiting if isinstance(effect, Change))]
+            (batch, records), self._unstored = merge_changes(changes), []
+            sends = deque[Effect](effect for effect in self._waiting if not isinstance(effect, Change))
             self._waiting.clear()
             batch = [with_clock(effect, self._clock) for effect in batch]
             began = time.monotonic()
@@ -497,6 +509,12 @@ class CoordinatorShell:
                     self._lost_at = min(self._lost_at, time.monotonic())
                 unexpected = None if isinstance(error, DatabaseFileError) else error
                 self.core.cluster.counts.failed_commits += 1
+                if unexpected is None and not self.core.cluster.outlives_job and can_wait(batch, records):
+                    self._unstored = batch
+                    self._tell_unstored(error)
+                    if self._release(sends):
+                        continue
+                    return
                 log.error("can't write to the database, next try in %g s: %s", COMMIT_RETRY, error, exc_info=unexpected)
                 if self._closing:
                     return
@@ -515,9 +533,22 @@ class CoordinatorShell:
             if self._refused:
                 self._refused = ""
                 self.core.cluster.trouble = self._database.trouble()
-            while sends:
-                self._send(sends.popleft())
-            self._send_ready()
+            if not self._release(sends):
+                return
+
+    def _release(self, sends: deque[Effect]) -> bool:
+        """Sends the effects that have waited for a commit. Returns whether others wait for the next one."""
+        while sends:
+            self._send(sends.popleft())
+        self._send_ready()
+        return bool(self._waiting)
+
+    def _tell_unstored(self, error: Exception) -> None:
+        if not self._has_told_unstored:
+            self._has_told_unstored = True
+            for job in self.core.jobs.values():
+                add_note(job.notes, f"{UNSTORED} ({error})")
+                self._waiting.extend(self.core.cluster.notify_followers(job))
 
     def _copy_changed(self, batch: list[Persist | DeleteJob], records: list[ShardChanges]) -> None:
         """Copies jobs with ``--books`` whose data have changed."""

@@ -127,7 +127,8 @@ class Exits:
         if path is None:
             return []
         if self._jobs.directories.answers(str(path.parent)):
-            return failure_log(path, error, rank)
+            spool = self._jobs.spools.get(path) if self._jobs.spools else None
+            return failure_log(path, error, rank, spool.address if spool else "")
         return [f"its log can't be read, because {path.parent} does not answer"]
 
     async def acknowledge(self, job: str, slot: str, incarnation: str) -> None:

@@ -13,7 +13,7 @@ from seamarkd.agent.actions.connect_keeper import find_keeper, start_keeper
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_answers import KeeperError, was_killed
 from seamarkd.agent.actions.keeper_client import KeeperClient
-from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, other_logs
+from seamarkd.agent.actions.running_jobs import KEEPER_LOG, AgentContext, RunningJob
 from seamarkd.agent.host.gpus import job_environment
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.state_directory import JobRecord
@@ -112,8 +112,7 @@ class Keepers:
     async def _spawn(self, job: str, socket: str) -> KeeperClient:
         spec = self._core.node.spec(job)
         await self._jobs.directories.wait_for(spec.log_dir, spec.cwd)
-        Path(spec.log_dir).mkdir(parents=True, exist_ok=True)
-        keeper_log, _ = other_logs(spec)
+        keeper_log = self._jobs.output_of_service(job, KEEPER_LOG)
         self._jobs.watch_logs(job)
         await self._leftovers.end(job)
         # A preloaded module must not touch GPUs that the agent may not use. Each worker gets its own list later.
@@ -126,7 +125,7 @@ class Keepers:
                 job=job,
                 env=env,
                 cwd=spec.cwd,
-                log=str(keeper_log),
+                log=keeper_log,
                 linger=self._linger,
                 stdin=self._stdin,
                 preload=spec.preload,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import JobSpec
+from seamark._base.disk_space import is_out_of_room
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.launched_ranks import LaunchedRanks
@@ -20,7 +20,8 @@ from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.worker_watch import WorkerWatch
 from seamarkd.agent.host.directory_watch import DirectoryWatch
 from seamarkd.agent.host.log_files import stderr_copy
-from seamarkd.agent.host.log_limits import LogWatch
+from seamarkd.agent.host.log_limits import BLOCK, LogWatch
+from seamarkd.agent.host.log_spool import LogSpools, create_log_if_room
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.keeper.base.memory import find_memory
@@ -30,6 +31,8 @@ from seamarkd.agent.rules.state import Node, ProcessId
 from seamarkd.runtime.unexpected import watch
 
 log = logging.getLogger(__name__)
+
+KEEPER_LOG, STORE_LOG = "keeper.log", "store.log"
 
 
 class WorkerProcess(Struct):
@@ -155,9 +158,18 @@ class RunningJobs:
         records: the files from which the next start of this agent recovers the jobs.
         log_watch: limits the size of the jobs' logs.
         jobs_directory: has the logs of jobs that name no other directory; empty: none.
+        spools: take the workers' output; None if they write to their log files.
     """
 
-    def __init__(self, node: Node, records: JobRecords, log_watch: LogWatch, jobs_directory: str = "") -> None:
+    def __init__(
+        self,
+        node: Node,
+        records: JobRecords,
+        log_watch: LogWatch,
+        jobs_directory: str = "",
+        spools: LogSpools | None = None,
+    ) -> None:
+        self.spools = spools
         self._node = node
         self._records = records
         self._log_watch = log_watch
@@ -201,7 +213,23 @@ class RunningJobs:
     def watch_logs(self, job: str) -> None:
         """Limits the size of the files that the job writes here."""
         logs = self._running[job].logs.values()
-        self._log_watch.watch(job, (*other_logs(self._node.spec(job)), *logs, *map(stderr_copy, logs)))
+        others = [self.create_log(Path(self._node.spec(job).log_dir) / name) for name in (KEEPER_LOG, STORE_LOG)]
+        self._log_watch.watch(job, (*others, *logs, *map(stderr_copy, logs)))
+
+    def create_log(self, wanted: Path) -> Path:
+        """Calls `create_log`. On a full disk, a job with spools gets its file later."""
+        return (create_log_if_room(wanted) or wanted) if self.spools else create_log(wanted)
+
+    def output_of_service(self, job: str, name: str) -> str:
+        """Returns the path to which a job's fork server or TCPStore writes; ``name`` is that of its log.
+
+        They get a spool only if the disk is full, because the fork server still reports after this process is killed.
+        """
+        directory = Path(self._node.spec(job).log_dir)
+        if self.spools and is_out_of_room(directory, BLOCK):
+            return self.spools.open(directory / name).address
+        directory.mkdir(parents=True, exist_ok=True)
+        return str(create_log(directory / name))
 
     def let_go(self) -> None:
         """Closes all connections and descriptors; fork servers and workers keep running."""
@@ -212,11 +240,6 @@ class RunningJobs:
         """Removes the records of all jobs once they have ended permanently, including jobs without a fork server."""
         for name in {*self._running, *self._node.jobs}:
             self._records.remove(name)
-
-
-def other_logs(spec: JobSpec) -> tuple[Path, Path]:
-    """The logs of a job's fork server and of its TCPStore service."""
-    return create_log(Path(spec.log_dir) / "keeper.log"), create_log(Path(spec.log_dir) / "store.log")
 
 
 class Tasks:

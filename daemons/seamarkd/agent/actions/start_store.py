@@ -10,7 +10,7 @@ from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle, ProcessInfo, was_killed
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers
-from seamarkd.agent.actions.running_jobs import AgentContext, other_logs
+from seamarkd.agent.actions.running_jobs import STORE_LOG, AgentContext
 from seamarkd.agent.rules.effects import StartStore
 from seamarkd.runtime.job_ports import LOWEST, candidates
 
@@ -69,7 +69,7 @@ class StoreStarter:
         spec = self._core.node.spec(order.job)
         again = self._core.node.jobs[order.job].master_port
         await self._jobs.directories.wait_for(spec.log_dir)
-        _, store_log = other_logs(spec)
+        store_log = self._jobs.output_of_service(order.job, STORE_LOG)
         for port in [again] if again else candidates(self._host, order.fixed):
             try:
                 return await keeper.start_store(
@@ -77,7 +77,7 @@ class StoreStarter:
                     host=self._host,
                     port=port + STORE_OFFSET,
                     env=spec.env | {ADDRESS: self._address, JOB: order.job},
-                    log=str(store_log),
+                    log=store_log,
                 )
             except KeeperError as error:
                 if error.code != "port_in_use":

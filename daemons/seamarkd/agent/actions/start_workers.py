@@ -221,15 +221,17 @@ class WorkerStarter:
         roster = job.roster
         assert roster is not None
         slot = next(slot for slot in roster.slots if slot.member == order.member)
-        path = running.logs[order.incarnation] = create_log(log_path(roster.spec, slot, roster.generation))
-        if roster.generation >= self._log_limits.generations:
+        path = running.logs[order.incarnation] = self._jobs.create_log(log_path(roster.spec, slot, roster.generation))
+        spool = self._jobs.spools.open(path, slot.rank, roster.generation) if self._jobs.spools else None
+        if roster.generation >= self._log_limits.generations and path.parent.exists():
             remove_outdated(path, self._log_limits.generations)
         self._jobs.watch_logs(order.job)
         task = self._task(roster, slot, order.incarnation)
         task["env"][names.ERROR_FILE] = str(make_room(self._records.error_file(order.job, order.incarnation)))
         if names.SEPARATE_STDERR in task["env"]:
-            task["env"][names.STDERR_COPY] = str(create_log(stderr_copy(path)))
-        handle = await keeper.start_worker(order.member, order.incarnation, log=str(path), stdin=slot.rank == 0, **task)
+            task["env"][names.STDERR_COPY] = spool.stderr_address if spool else str(create_log(stderr_copy(path)))
+        output = spool.address if spool else str(path)
+        handle = await keeper.start_worker(order.member, order.incarnation, log=output, stdin=slot.rank == 0, **task)
         ended = handle.process.status is not None or order.incarnation in running.early_exits
         if ended or order.incarnation in running.workers:
             running.early_exits.discard(order.incarnation)

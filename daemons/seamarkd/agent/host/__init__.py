@@ -3,5 +3,6 @@
 ``state_directory`` stores records for the next agent process, and ``leftovers`` finds processes that have no record.
 ``directory_watch`` detects unresponsive directories. ``availability`` decides whether the node accepts workers, taking
 ``xids`` into account. ``binding`` and ``gpus`` determine a rank's CPUs and GPUs. ``preemption_notice`` detects that the
-host is being preempted, using ``metadata_services`` in a cloud.
+host is being preempted, using ``metadata_services`` in a cloud. ``log_spool`` keeps the output of a standalone job
+in memory until its log files take it.
 """

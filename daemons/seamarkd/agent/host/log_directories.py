@@ -17,6 +17,9 @@ log = logging.getLogger(__name__)
 RECORD = ".seamark-log-dir"
 """Name of the file, in a job's state directory, that holds the path of its log directory and a newline."""
 
+_unrecorded: set[tuple[str, str]] = set()
+"""The jobs and log directories for which the failure was logged. Each start of a worker tries again."""
+
 
 def record_log_directory(jobs_directory: Path, job: str, log_dir: str) -> None:
     """Writes down where the job's ranks write their logs.
@@ -34,7 +37,10 @@ def record_log_directory(jobs_directory: Path, job: str, log_dir: str) -> None:
         record.parent.mkdir(parents=True, exist_ok=True)
         write(record, text, sync="nothing")
     except OSError as error:
-        log.warning("job %s: `seamark logs` will not find its logs in %s: %s", job, log_dir, error)
+        # The default directory is found without a record.
+        if Path(log_dir) != record.with_name("logs") and (job, log_dir) not in _unrecorded:
+            _unrecorded.add((job, log_dir))
+            log.warning("job %s: `seamark logs` will not find its logs in %s: %s", job, log_dir, error)
 
 
 def find_log_directory(jobs_directories: Iterable[Path], job: str) -> Path | None:

@@ -43,14 +43,15 @@ def log_tail(path: Path) -> list[str]:
     return without_passwords(C_STACK.sub("", text)).splitlines()[-TAIL_LINES:]
 
 
-def failure_log(path: Path, error: str = "", rank: str = "") -> list[str]:
+def failure_log(path: Path, error: str = "", rank: str = "", spool: str = "") -> list[str]:
     """Returns the lines to report for a failed worker.
 
     These are the tail of its log, the line ``rank`` about a failed launched rank, the exception ``error`` from its
-    error file, and a warning if the disk is full.
+    error file, and a warning if the disk is full. If the worker has written to a ``spool``, the tail is from there.
     """
     recorded = [*filter(None, [rank]), *([f"{RECORDED_ERROR} {error}"] if error else [])]
-    return [*log_tail(path), *recorded, *([f"{LOG_DISK_FULL} ({path.parent})"] if is_full(path.parent) else [])]
+    full = [f"{LOG_DISK_FULL} ({path.parent})"] if is_full(path.parent) else []
+    return [*log_tail(Path(spool or path)), *recorded, *full]
 
 
 def outdated(names: Iterable[str], current: str, generations: int) -> list[str]:

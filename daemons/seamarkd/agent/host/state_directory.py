@@ -61,7 +61,7 @@ class JobRecords:
     """
 
     def __init__(self, directory: Path, *, standalone: bool = False) -> None:
-        self._directory = private(directory)
+        self._directory, self._is_standalone = private(directory), standalone
         self._suite = hashlib.blake2b(os.fsencode(directory), digest_size=8).hexdigest()
         owner = f"-{_pid_namespace()}-{os.getpid()}-{start_time(os.getpid())}" if standalone else ""
         self._snapshots = SNAPSHOTS / f"{self._suite}{owner}"
@@ -75,7 +75,8 @@ class JobRecords:
             temporary.write_bytes(to_json(record))
             os.rename(temporary, path)
         except OSError as error:
-            log.error("job %s: can't write its record: %s", record.job.name, error)
+            level = logging.INFO if self._is_standalone else logging.ERROR
+            log.log(level, "job %s: can't write its record: %s", record.job.name, error)
 
     def remove(self, job: str) -> None:
         """Removes the record of a job that has ended on this node."""

@@ -29,6 +29,7 @@ from seamark._base.environment import (
     VERIFY_SEED,
 )
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
+from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.follower import Follower
@@ -49,7 +50,7 @@ from seamarkd.cli.run.torchrun_options import (
 from seamarkd.cli.run.workers import MAX_WORKERS, Counted, count_workers, worker_environment
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import has_no_suite, never_had_suite
-from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
+from seamarkd.config.directories import MAX_JOB_NAME, even_if_full, job_directory, standalone_directory
 from seamarkd.config.loading import host_watch_settings, load
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import Settings
@@ -194,7 +195,7 @@ def run(
         preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
     settings = None if standalone else load(config, os.environ, {})
     cluster = None
-    if settings is not None and has_no_suite(settings.coordinator.address, settings.run_directory):
+    if settings is not None and has_no_suite(settings.coordinator.address, _run_directory(settings)):
         if _source("nnodes") is ParameterSource.DEFAULT:
             nnodes = (nodes_of_srun(os.environ),) * 2
         if nnodes[1] > 1 and (cluster := _job_cluster(given, master_port, nnodes[1], settings)):
@@ -281,16 +282,22 @@ def run(
     if common and not quiet:
         click.echo(ONLY_THIS_HOST.format(job), err=True)
 
-    def output_of(own: JobSpec) -> RankOutput | None:
+    def output_of(own: JobSpec, spools: LogSpools | None) -> RankOutput | None:
+        if quiet:
+            return None
+        if spools is not None:
+            spools.is_printed = shown.includes
         # If each host has a command, as under torchrun, each prints the ranks of its host.
-        logs = RankLogs(own.name, Path(own.log_dir), None if settings is None or common else _connector(settings))
-        return None if quiet else RankOutput(logs, shown)
+        connect = None if settings is None or common else _connector(settings)
+        return RankOutput(RankLogs(own.name, Path(own.log_dir), connect, spools), shown)
 
-    def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
+    def follow(
+        coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "", spools: LogSpools | None = None
+    ) -> int:
         follower = Follower(
             coordinator,
             job,
-            output_of(spec),
+            output_of(spec, spools),
             grace=given.shutdown_timeout,
             verbose=verbose,
             is_launcher=settings is None,
@@ -319,8 +326,12 @@ def run(
         has_directory = checkpoint_dir or variables.get(CHECKPOINT_DIR)
         if AUTO_RESUME in variables and not has_directory and not host.rendezvous.under_srun:
             click.echo(NO_CHECKPOINT_DIR, err=True)
-    with Standalone(home, spec, agent, host) as embedded, DaemonClient(embedded.coordinator) as coordinator:
-        follow_here = partial(follow, coordinator, partial(DaemonClient, embedded.coordinator))
+    with (
+        spooling() as spools,
+        Standalone(home, spec, agent, host, spools) as embedded,
+        DaemonClient(embedded.coordinator) as coordinator,
+    ):
+        follow_here = partial(follow, coordinator, partial(DaemonClient, embedded.coordinator), spools=spools)
         if not (source := agent.preemption_notice):
             return follow_here()
         # Imported only here: it imports an HTTP client.
@@ -356,7 +367,12 @@ def _job_cluster(given: RendezvousOptions, port: int | None, max_nodes: int, set
 
 
 def _never_had_suite(settings: Settings) -> bool:
-    return never_had_suite(settings.coordinator.address, settings.run_directory, settings.state_directory)
+    state = even_if_full(lambda: settings.state_directory)
+    return never_had_suite(settings.coordinator.address, _run_directory(settings), state)
+
+
+def _run_directory(settings: Settings) -> Path:
+    return even_if_full(lambda: settings.run_directory)
 
 
 def _source(option: str) -> ParameterSource | None:

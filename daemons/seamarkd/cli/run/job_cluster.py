@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from seamark.protocol import interfaces
 from seamark.protocol.messages import CoordinatorStatus, JobSpec, StatusRequest
+from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, NameTaken, NewMaster
 from seamarkd.cli.run.rank_output import RankOutput
 from seamarkd.common.jobs import ENDED
@@ -95,7 +96,7 @@ class JobCluster:
         spec: JobSpec,
         settings: AgentSettings,
         log_dir: Path | None,
-        output: Callable[[JobSpec], RankOutput | None],
+        output: Callable[[JobSpec, LogSpools | None], RankOutput | None],
         grace: float | None,
         *,
         verbose: bool,
@@ -107,11 +108,13 @@ class JobCluster:
             own = replace(spec, name=master.job, log_dir=str((log_dir or home / "logs").resolve() / self._node))
             host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
             try:
-                with DaemonClient(self._coordinator, self._keys.member(master.incarnation)) as coordinator:
+                key = self._keys.member(master.incarnation)
+                with spooling() as spools, DaemonClient(self._coordinator, key) as coordinator:
+                    printed = output(own, spools)
                     follower = JoinedFollower(
-                        coordinator, master.job, output(own), grace=grace, verbose=verbose, is_launcher=True
+                        coordinator, master.job, printed, grace=grace, verbose=verbose, is_launcher=True
                     )
-                    return follower.take_part(own, home, settings, host, self._incarnation)
+                    return follower.take_part(own, home, settings, host, self._incarnation, spools)
             except LeftJob:
                 break
             except NameTaken as refusal:

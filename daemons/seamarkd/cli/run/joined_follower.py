@@ -21,6 +21,7 @@ from seamarkd.remote.errors import UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 
 if TYPE_CHECKING:
+    from seamarkd.agent.host.log_spool import LogSpools
     from seamarkd.agent.host.preemption_notice import Notice
 
 
@@ -40,7 +41,13 @@ class JoinedFollower(Follower):
     """The `Follower` of a non-master host. SIGTERM removes only this host, but under srun it stops the whole job."""
 
     def take_part(
-        self, spec: JobSpec, home: Path, settings: AgentSettings, host: JobHost, find_master: Callable[[], str]
+        self,
+        spec: JobSpec,
+        home: Path,
+        settings: AgentSettings,
+        host: JobHost,
+        find_master: Callable[[], str],
+        spools: LogSpools | None,
     ) -> int:
         """Joins the job and returns its exit code.
 
@@ -51,7 +58,7 @@ class JoinedFollower(Follower):
             UnreachableError: the master is lost, and was not replaced in time.
         """
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
-        self._make_agent = partial(JoinedAgent, home, spec, settings, host)
+        self._make_agent = partial(JoinedAgent, home, spec, settings, host, spools)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
         self._is_leaving = self._has_snapshots = False
         self._environment = spec.env

@@ -126,7 +126,7 @@ class UserRequests:
     def _refusal(self, known: Job | None, request: SubmitJob, guest: str) -> tuple[Code, str]:
         """Code and reason of the refusal; an empty reason if the job can begin."""
         cluster, spec = self._cluster, request.spec
-        if cluster.trouble or cluster.suspended:
+        if (cluster.trouble and cluster.outlives_job) or cluster.suspended:
             return "READ_ONLY", f"no new jobs now: {cluster.trouble or SUSPENDED}"
         if known is not None and known.user != guest:
             return "NAME_TAKEN", f"another user has a job named {spec.name}: give this one another name with --name"

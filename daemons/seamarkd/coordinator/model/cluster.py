@@ -135,6 +135,8 @@ class Cluster:
         """By node: how many of its recent faults may have come from its hardware. Such nodes are chosen last."""
         self.trouble = ""
         """Why the database can't be written now. New jobs are refused with this reason."""
+        self.outlives_job = True
+        """False if the coordinator ends with its only job. No successor then needs its records to continue that job."""
         self.suspended = False
         """Whether the coordinator's host is shutting down, in which case no job is started."""
         self.standalone = False

@@ -5,6 +5,7 @@ Both databases: ``store`` is what the shell uses, ``reader`` has the queries, ``
 
 SQLite: ``sqlite`` opens the file, ``sqlite_changes`` writes to it, and ``schema`` has its tables. ``database_file``
 tells Seamark's files from others, and ``environment_cleanup`` erases the environments of ended jobs.
+``standalone_database`` lets a standalone job start on a full disk.
 
 Backups of the SQLite file: ``backups`` makes and restores them, when ``backup_schedule`` says. ``head_copies`` copies
 them to another disk, ``head_restore`` makes another host the head from such a copy, and ``former_head`` keeps the old

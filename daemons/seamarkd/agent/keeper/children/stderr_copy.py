@@ -24,6 +24,8 @@ class StderrCopy:
 
     def __init__(self, path: str) -> None:
         self._path = path
+        # A standalone job has the copy in memory, where only a link in /proc leads.
+        self._flags = os.O_WRONLY if path.startswith("/proc/") else os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
         self._log = os.fstat(STDERR)
         self._write, self._flush = sys.stderr.buffer.write, sys.stderr.buffer.flush
         self.new_lock()
@@ -51,7 +53,7 @@ class StderrCopy:
                 offset = os.lseek(STDERR, 0, whence) + distance
                 if offset != unless_at:
                     # It is not kept open: the script may close all descriptors, and give the number to its own file.
-                    copy = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                    copy = os.open(self._path, self._flags, 0o600)
                     try:
                         os.pwrite(copy, data, offset)
                     finally:
