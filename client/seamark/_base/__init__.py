@@ -8,7 +8,7 @@ Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legac
 
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``nccl_files`` and ``value_checks``.
 
-Files and text: ``files``, ``passwords``, ``shortening`` and ``urls``.
+Files and text: ``disk_space``, ``files``, ``passwords``, ``script_files``, ``shortening`` and ``urls``.
 """
 
 from seamark._base.legacy_modules import share_loaded_modules

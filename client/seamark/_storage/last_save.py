@@ -109,7 +109,7 @@ class LastSave:
 
     def _write(self, version: Version, *, is_whole: bool) -> None:
         self._step = version.step
-        with contextlib.ExitStack() as held, ThreadPoolExecutor(8) as threads:
+        with contextlib.ExitStack() as held:
             writes = []
             for area, found in self._slots().items():
                 if found.version == version and (size := found.size if is_whole else found.share) is not None:
@@ -118,7 +118,14 @@ class LastSave:
                     if decode(area.read_header()) == found:
                         writes.append((area, replace(found, size=size)))
             report_last_save(self._reported, version.step, self._order.finished)
-            list(threads.map(lambda write: self._write_slot(*write), writes))
+            try:
+                with ThreadPoolExecutor(8) as threads:
+                    list(threads.map(lambda write: self._write_slot(*write), writes))
+            except OSError:
+                # In a job on several hosts, another one may still complete these files.
+                if sum(found.share is not None for _, found in writes) == version.ranks:
+                    self._place.discard(version)
+                raise
 
     def _write_slot(self, area: Area, description: Description) -> None:
         self._place.write(description, memoryview(area.map(description.size or 1)))

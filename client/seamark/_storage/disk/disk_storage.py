@@ -7,6 +7,7 @@ attempt that computed its step, and a new attempt replaces the parts left by an 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 import threading
@@ -20,6 +21,7 @@ from seamark._state.layout import Fingerprint, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
 from seamark._storage.disk import rollback
+from seamark._storage.disk.giving_way import write_within_room
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.disk.state_directory import StateDirectory
@@ -332,7 +334,8 @@ class DiskStorage(Storage):
             if earlier.get("attempt") == own["attempt"]:
                 return
             self._directory.drop(part, step)
-        self._directory.write(part, step, state, guard, self._complete)
+        write = functools.partial(self._directory.write, part, step, state, guard, self._complete)
+        write_within_room(self._directory, part, step, state, self._complete, write)
 
     def _keep_time(self) -> None:
         if self._clock:
@@ -340,10 +343,13 @@ class DiskStorage(Storage):
                 self._clock.write_header(b"%f" % self.began)
 
 
-def wait_for_writes() -> None:
-    """Waits for this process's background checkpoint write to finish."""
-    if writer := _writers.get(os.getpid()):
-        writer.result()
+def wait_for_writes() -> bool:
+    """Waits for this process's background checkpoint write to finish, and returns whether there was one."""
+    if (writer := _writers.get(os.getpid())) is None:
+        return False
+    was_busy = writer.is_busy
+    writer.result()
+    return was_busy
 
 
 def write_postponed() -> None:

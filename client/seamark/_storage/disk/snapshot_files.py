@@ -86,7 +86,12 @@ def remove_until(directory: Path, step: float, *, after: int = -1) -> None:
     with contextlib.suppress(OSError):
         for folder, saved in folders_in(directory).items():
             if after < saved <= step and not folder.is_symlink():
-                with contextlib.suppress(OSError):
-                    for name in filter(_FILE.fullmatch, names_in(folder)):
-                        (folder / name).unlink(missing_ok=True)
-                    folder.rmdir()
+                remove_folder(folder)
+
+
+def remove_folder(folder: Path) -> None:
+    """Removes the files of one emergency checkpoint, ignoring errors and unrelated files."""
+    with contextlib.suppress(OSError):
+        for name in filter(_FILE.fullmatch, names_in(folder)):
+            (folder / name).unlink(missing_ok=True)
+        folder.rmdir()

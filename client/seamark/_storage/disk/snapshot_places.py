@@ -12,7 +12,7 @@ from seamark._objects.chunks import DamagedObject
 from seamark._objects.saves import Upload
 from seamark._objects.store import ObjectStore
 from seamark._storage.disk import snapshot_files
-from seamark._storage.memory.description import Description, decode
+from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing.job_lock import last_job
@@ -58,6 +58,12 @@ class InFolder:
         """Removes the emergency checkpoints up to and including ``step``."""
         snapshot_files.remove_until(self._directory, step)
 
+    def discard(self, version: Version) -> None:
+        """Removes what a failed save has written, unless the files are complete nevertheless."""
+        with contextlib.suppress(OSError):
+            if not is_complete(self.descriptions(version)):
+                snapshot_files.remove_folder(snapshot_files.folder_of(self._directory, version))
+
 
 class InStore:
     """Writes emergency checkpoints to a bucket or a mounted bucket, with the same interface as `InFolder`."""
@@ -96,6 +102,9 @@ class InStore:
 
     def remove_until(self, step: int) -> None:
         """Does nothing, because the upload that completes a checkpoint already deletes the superseded ones."""
+
+    def discard(self, version: Version) -> None:
+        """Does nothing, because an upload without a manifest is no state, and a later checkpoint deletes it."""
 
     def _read_description(self, upload: Upload) -> Description | None:
         with contextlib.suppress(DamagedObject):

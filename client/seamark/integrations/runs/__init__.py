@@ -9,6 +9,7 @@ directory     finds, locks and removes the directory that holds the record
 journal       decides which files are outputs, and what setup code sees of them when it runs again
 outputs       applies the journal's rules in one process, and records its writes
 file_hooks    routes the script's file operations to ``outputs``
+own_saves     removes Seamark's checkpoints if the script's own save needs their room
 logs          truncates logs to the restored step
 versions      detects other writers, and preserves the files that repeated code reads
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs

@@ -178,8 +178,10 @@ def saved_at(path: str) -> float:
         times = [published[save[0]] for save in saves.grouped(published) if saves.has_all_parts(save)]
         return max([0.0, *times, *(saved_at(f"{path}/{name}") for name in found.folders if name != CHUNKS)])
     with contextlib.suppress(OSError):
-        files = (file for pattern in ("step_*.done", "snapshot_*") for file in Path(path).rglob(pattern))
-        return max((file.stat().st_mtime for file in files), default=0.0)
+        # A failed save may leave a marker without its checkpoint, or a folder without a finished file.
+        markers = [file for file in Path(path).rglob("step_*.done") if file.with_suffix(".pt").exists()]
+        snapshots = [file for file in Path(path).rglob("snapshot_*/rank-*") if file.suffix != ".tmp"]
+        return max((file.stat().st_mtime for file in (*markers, *snapshots)), default=0.0)
     return 0.0
 
 

@@ -24,6 +24,7 @@ from seamark._base.patching import patch
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
 from seamark._worker.step_hooks import STEP_HOOKS
+from seamark.integrations.runs import own_saves
 from seamark.integrations.runs.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
 from seamark.integrations.runs.record import Kind
 from seamark.integrations.runs.run import RUN
@@ -77,6 +78,9 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
                 return None
             outputs.first_reads.before_change(path, is_in_place=True)
             outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
+            return own_saves.save_with_room(path, lambda: save(*arguments, **named))
+        if isinstance(given, io.BufferedWriter) and (path := _of_script(given.name)):
+            own_saves.make_room(path)
         return save(*arguments, **named)
 
     patch(owner, name, save_unless_protected)
@@ -243,6 +247,8 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
         outputs.add_input(path)
     if "w" in mode:
         outputs.first_reads.before_change(path, is_in_place=True)
+    if kind == "checkpoint":
+        own_saves.make_room(path)
     is_new, opened = not os.path.lexists(path), original(file, mode, *more, **named)
     outputs.add(path, "text" if ".tfevents." in path else kind, is_new=is_new)
     if may_be_log:

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import IO, Any
 
+from seamark._base import script_files
 from seamark._worker.notices import some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
@@ -69,6 +70,11 @@ class Outputs:
         self._rewritten: list[str] = []
         self._diverted: list[tuple[str, IO[bytes], weakref.ref[Any]]] = []
         self._existing = [path for path in journal.first if journal.is_changed_after(path, 0) and os.path.isfile(path)]
+        self._concealed: set[str] = set()
+        """The hidden paths that the script has looked for."""
+        for path, each in journal.first.items():
+            if each.kind == "checkpoint" and each.phase % 2:
+                script_files.note_checkpoint(path)
         self.enter(0)
 
     # --- the phases ----------------------------------------------------------------------------------------
@@ -157,7 +163,17 @@ class Outputs:
         """Whether ``path`` is an earlier output that no process's setup code has recreated yet."""
         if path in self._hidden:
             self._follow_others()
+            self._concealed |= self._hidden & {path}
         return path in self._hidden
+
+    def concealed_checkpoints(self, phase: int) -> list[str]:
+        """Returns the checkpoints of an earlier job's ``phase`` that the script has looked for, and could not see."""
+        return [
+            path
+            for path, each in self.journal.first.items()
+            if each.kind == "checkpoint" and each.phase == phase and each.job != self._record.job
+            if not self._concealed.isdisjoint((path, *ancestors(path))) and os.path.exists(path)
+        ]
 
     def hidden_in(self, directory: str, entries: list[str]) -> set[str]:
         """Returns the entries to omit from a listing of ``directory``."""
@@ -172,6 +188,7 @@ class Outputs:
         # A script that counts the entries would choose the number of a later job.
         if made and any(os.path.isdir(path) and self._is_recent(path) for path in others):
             paths -= made
+        self._concealed |= paths
         own = {name for name in entries if name.startswith(names.DIRECTORY)} if self._hidden else set()
         return own | set(map(os.path.basename, paths))
 
@@ -278,6 +295,8 @@ class Outputs:
 
     def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
         """Records a write."""
+        if kind == "checkpoint" and self.phase % 2:
+            script_files.note_checkpoint(path)
         if kind == "checkpoint" or (kind == "text" and (not self.phase or self.is_own(path))):
             self.seals.before_write(path)
         if self._later_weights_since and kind in ("binary", "checkpoint"):

@@ -163,6 +163,7 @@ class RunRecord:
         self._file, self._lock, self._without_area = f"record-{self.host}.jsonl", threading.RLock(), bytearray()
         self._read_up_to: dict[str, int] = {}
         self._events: list[Event] = []
+        self._is_behind = False
         self._uploaders: dict[tuple[str, int], RecordUploader | None] = {}
 
     def portable(self, path: str) -> str:
@@ -200,16 +201,25 @@ class RunRecord:
 
     def flush(self, *, syncs: bool, uploads: bool = True) -> None:
         """Writes this host's new events to its record file in each of the record's directories."""
+        self._is_behind = False
         for place in self.places:
             if uploader := self._uploader(place):
                 if uploads:
                     uploader.flush(waits=syncs)
                 continue
-            with contextlib.suppress(OSError), self._locked(), open(os.path.join(place, self._file), "ab") as file:
-                file.write(self._of_host(file.tell()))
-                if syncs:
-                    file.flush()
-                    os.fsync(file.fileno())
+            try:
+                with self._locked(), open(os.path.join(place, self._file), "ab") as file:
+                    file.write(self._of_host(file.tell()))
+                    if syncs:
+                        file.flush()
+                        os.fsync(file.fileno())
+            except OSError:
+                self._is_behind = True
+
+    def catch_up(self) -> None:
+        """Writes the events that a full disk has refused. A later job can't use a checkpoint without them."""
+        if self._is_behind:
+            self.flush(syncs=False, uploads=False)
 
     def read(self, *, only_host: bool = False) -> list[Event]:
         """All events so far, the oldest first. Raises `DamagedRecord`."""

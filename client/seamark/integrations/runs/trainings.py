@@ -25,6 +25,8 @@ from seamark.integrations.runs.record import Note, RunRecord, TrainingStarted, o
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
 
 SAMPLED_WEIGHTS = 4
+FAILED = 1
+"""The exit code of a rank that asks for a restart."""
 
 
 def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]) -> dict[str, str]:
@@ -50,6 +52,7 @@ def packed_files() -> PackedState:
     """Returns the snapshot entries for the script's files: the log sizes and the current time."""
     sizes = RUN.outputs.logs.sizes()
     RUN.outputs.seals.renew()
+    RUN.record.catch_up()
     return entries(logs=sizes, taken_at=time.time())
 
 
@@ -142,6 +145,8 @@ class RecordedTraining:
 
     def accept(self, built: dict[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
+        if not has_state and self._event.loop[0] and RUN.pid:
+            self._restart_for_own_checkpoint()
         now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
         verdict: RunVerdict = gather(judge(saved, now) if saved else RunVerdict(False, ""))[0]
@@ -163,6 +168,24 @@ class RecordedTraining:
             RUN.note(UNPROTECTED, value=False)
         if not has_state:
             self.resume(None, 0)
+
+    def _restart_for_own_checkpoint(self) -> None:
+        """Ends this attempt if the script's own checkpoint was hidden in favour of a state that can't be restored.
+
+        Training would start from step 0 and overwrite that checkpoint. Whether a state is complete and intact shows
+        only here, when all ranks have read it.
+        """
+        own = RUN.outputs.concealed_checkpoints(2 * self._event.number + 1) if self.is_last_saved else []
+        if path := next(filter(None, gather(own[-1] if own else "")), ""):
+            RUN.note(UNPROTECTED)
+            RUN.is_unfinished = True
+            # The first exit ends the other ranks, so all hosts need the note before it.
+            gather(None)
+            tell_user(
+                f"Seamark has no complete state of this run, so the script has to start again, and can then load its "
+                f"own {os.path.relpath(path)}"
+            )
+            raise SystemExit(FAILED)
 
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
