@@ -367,11 +367,12 @@ class TrainingRun:
 
         Only `postpone_newest_snapshot` may be called afterwards.
         """
-        self._voting, self._guard = self.snapshots.voting, None
+        # A run that was refused before `restore` has no snapshots.
+        snapshots = vars(self).pop("snapshots", None)
+        self._voting, self._guard = snapshots.voting if snapshots else None, None
         if self._voting:
             # A `while` loop ends right after a vote has begun, and the script may destroy the process group next.
             self._voting.ends_within(EXIT_PATIENCE)
-        del self.snapshots
 
     def postpone_newest_snapshot(self) -> None:
         """Arranges for this run's latest snapshot to be saved and freed when the next run opens."""

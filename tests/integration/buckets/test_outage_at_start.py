@@ -52,6 +52,7 @@ def test_an_outage_while_a_job_resumes_ends_the_job_with_2_and_keeps_the_state(s
     with Machine(bucket, ranks=1) as machine:
         assert (machine.job.wait(120), machine.steps()) == (2, [])
         assert "500 Internal Server Error" in machine.text
+        assert "internal error" not in machine.text
     s3.fault = lambda *_: None
     assert [each.step for each in saved_steps(bucket)] == [each.step for each in saved]
 
