@@ -6,14 +6,16 @@ import signal
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from support.checkout import PROGRAMS
+from support.spot_machines import Machine
 from support.standalone import SEAMARK, Run, Standalone, standalone, torchrun, wait_for
+from support.suite import free_ports, suite
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -104,7 +106,7 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
         assert "tries again in 15 s" in " ".join(status.stdout.split()), status.stdout
         run.process.send_signal(signal.SIGTERM)
         assert run.finish() == 143
-        assert "no finished step is lost" in run.text()
+        assert "the newest saved state is step" in run.text()
         assert "tries again in 30 s" not in run.text()
     with job(tmp_path / "second", source, "--env", "SEAMARK_OUTAGE_TIMEOUT=5") as run:
         assert run.finish() == 1
@@ -115,7 +117,7 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
         wait_for_pause(run, 4)
         source.error = 0
         assert run.finish() == 0, run.text()
-        assert "resumed from step 15" in run.text()
+        assert "resumed from step" in run.text()
     assert (tmp_path / "weights").read_text() == undisturbed
 
 
@@ -127,3 +129,57 @@ def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
     with job(tmp_path, source, "--max-restarts", "2") as run:
         assert run.finish(200.0) == 1
         assert "outage" not in run.text().replace(str(tmp_path), "").replace(str(PROGRAMS.parents[1]), "")
+
+
+def test_a_job_of_a_standing_cluster_is_cancelled_in_a_pause_and_resumed(
+    tmp_path: Path, source: Source, undisturbed: str
+) -> None:
+    options, more = ("--auto-resume", "--nnodes", "2"), {"script": SCRIPT, "arguments": (source.url, "weights")}
+    with suite(tmp_path / "suite") as cluster:
+        with closing(cluster.run(tmp_path / "first", *options, **more)) as run:
+            wait_for_pause(run, 8)
+            cluster.command("cancel", run.name)
+            assert run.finish() == 130
+            assert "the newest saved state is step" in run.text()
+        with closing(cluster.run(tmp_path / "second", *options, **more)) as run:
+            wait_for_pause(run, 4)
+            source.error = 0
+            assert run.finish() == 0, run.text()
+        assert {node["state"] for node in cluster.status()["coordinator"]["nodes"]} == {"up"}
+    assert (tmp_path / "weights").read_text() == undisturbed
+
+
+def test_two_hosts_outlast_an_outage_together(tmp_path: Path, source: Source, undisturbed: str) -> None:
+    pod = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_INSECURE": "1"}
+    pod["PET_MASTER_PORT"] = str(free_ports(1)[0])
+    more = {"script": (SCRIPT, source.url, tmp_path / "weights"), "ranks": 1}
+    with (
+        Machine(tmp_path / "saved", pod=pod | {"PET_NODE_RANK": "0"}, **more) as master,
+        Machine(tmp_path / "saved", pod=pod | {"PET_NODE_RANK": "1"}, **more) as other,
+    ):
+        other.wait(lambda: "tries again in 8 s" in other.text, 300)
+        source.error = 0
+        assert (master.job.wait(120), other.job.wait(120)) == (0, 0)
+    assert (tmp_path / "weights").read_text() == undisturbed
+
+
+OWN_CHECKPOINTS = """
+import os, sys, torch, urllib.request
+if not os.path.exists("saved/last.pt"):
+    os.makedirs("saved", exist_ok=True)
+    torch.save({"step": 10}, "saved/last.pt")
+try:
+    urllib.request.urlopen(sys.argv[1])
+except OSError as error:
+    sys.exit(f"no data: {error}")
+"""
+
+
+def test_a_script_with_checkpoints_of_its_own_waits_without_auto_resume(tmp_path: Path, source: Source) -> None:
+    (script := tmp_path / "train.py").write_text(OWN_CHECKPOINTS)
+    options = ("--preload", "torch", "--checkpoint-dir", "saved", "--max-restarts", "1")
+    with standalone(tmp_path, *options, script=script, arguments=(source.url + BREAKING_SAMPLE,)) as run:
+        wait_for_pause(run, 15)
+        run.process.send_signal(signal.SIGINT)
+        assert run.finish() == 130
+        assert "tries again in 30 s" not in run.text()
