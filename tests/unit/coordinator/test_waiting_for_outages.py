@@ -11,7 +11,9 @@ import msgspec
 import pytest
 
 from seamark._base.environment import OUTAGE_TIMEOUT, outage_timeout
+from seamark._objects.outages import unreachable
 from seamark.protocol.messages import (
+    AbortJob,
     JobProgress,
     OutageReport,
     Reached,
@@ -156,8 +158,24 @@ def test_the_wrapper_and_replica_groups_keep_their_limits() -> None:
 
 def test_a_checkpoint_file_shows_that_the_run_has_trained() -> None:
     training = Training(checkpoint_dir="/ckpt")
-    training.bench.send(JobProgress("job", {}, {}, checkpointed_ago=5_000.0))
-    assert training.failures_until_the_end() == 34
+    while training.job.state == "RUNNING" and len(training.pauses) < 100:
+        # The node finds the same file after each failure.
+        training.bench.send(JobProgress("job", {}, {}, checkpointed_ago=training.bench.now + 5_000.0))
+        training.fail()
+        training.go_on()
+    assert len(training.pauses) == 34
+
+
+@pytest.mark.parametrize(("step", "state"), [(20, "STARTING"), (0, "ABORTED")])
+def test_a_run_that_has_trained_waits_for_its_own_bucket(step: int, state: str) -> None:
+    training = Training()
+    if step:
+        training.train(step)
+    for member, process in training.job.processes.items():
+        training.bench.send(AbortJob("job", member, process.incarnation, unreachable("the connection is refused")))
+    training.exit(0, code=130)
+    training.bench.all_stopped()
+    assert (training.job.state, training.job.budget.spent) == (state, [])
 
 
 def test_a_resumed_run_waits_in_its_setup_and_is_cancelled_at_once() -> None:

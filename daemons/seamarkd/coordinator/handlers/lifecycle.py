@@ -30,7 +30,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import LONGEST_EXCEPTION, LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
+from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
@@ -472,6 +472,7 @@ class Lifecycle:
     def _wait_for_outage(self, now: float, job: Job) -> list[Effect]:
         """Starts the next try of a job that an outage has ended, at once or after a pause, or gives the job up."""
         self._close_incident(now, job)
+        job.progress.excuse(now, run_of(job, 0))
         is_charged = any(at > job.generation_started_at for at in job.budget.spent[-1:])
         if is_charged:
             # The exit of a peer has come before the report of the outage.
@@ -481,7 +482,7 @@ class Lifecycle:
         job.provisional_result, job.failed_starts = "", 0
         member, error = max(job.outage_errors.items(), key=lambda report: bool(report[1]))
         who = "a process" if COMMAND in job.spec.env else f"rank {member.rpartition('/')[2]}"
-        cause = f"{who} raised {without_full_stop(shortened(error, LONGEST_EXCEPTION))}" if error else ""
+        cause = f"{who} raised {without_full_stop(shortened(error, outages.LONGEST_ERROR))}" if error else ""
         outage = job.outage = outages.after_failure(
             open_outage(job), now, job.generation, outage_timeout_of(job), cause
         )

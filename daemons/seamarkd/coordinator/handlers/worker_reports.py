@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import msgspec
 
+from seamark._objects.outages import UNREACHABLE
 from seamark.protocol.messages import (
     IN_MEMORY,
     ON_OTHER_HOST,
@@ -36,7 +37,16 @@ from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job, Process, has_slot, open_outage, run_of, suspects_outage
+from seamarkd.coordinator.model.job import (
+    Job,
+    Process,
+    has_slot,
+    has_trained,
+    open_outage,
+    outage_timeout_of,
+    run_of,
+    suspects_outage,
+)
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.saves import outage_note, present_disk, take_report, take_steps, take_training, unsaved
 from seamarkd.coordinator.shards.classification import Evidence
@@ -173,6 +183,12 @@ class WorkerReports:
         result = f"rank {rank} asked for the end of the job: {report.reason}"
         if job.state == "STOPPING":
             return self._abort_suspending(now, job, result)
+        if UNREACHABLE in report.reason and has_trained(job) and outage_timeout_of(job):
+            # The repeated setup needs the job's own bucket, which may come back like any other storage.
+            if job.state not in ("STARTING", "RUNNING") or not _is_running(job, report):
+                return []
+            job.outage_errors[report.member] = f"StoreError: {report.reason}"
+            return self._failures.charged_restart(now, job, result)
         return self._lifecycle.end(now, job, "ABORTED", result)
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
@@ -262,14 +278,19 @@ def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
         job.protection.take(now, date, report.snapshots, disk, has_spare=has_spare)
 
 
+def _is_running(job: Job, message: SharedState | AbortJob) -> bool:
+    """Whether the message comes from the latest process of its member."""
+    process = job.processes.get(message.member)
+    return process is not None and process.incarnation == message.incarnation
+
+
 def _take_outage(job: Job, message: SharedState) -> bool:
     """Records an ``OutageReport`` given as JSON. Returns whether the message is one."""
     try:
         report = msgspec.json.decode(message.text, type=OutageReport)
     except (msgspec.DecodeError, RecursionError):
         return False
-    process = job.processes.get(message.member)
-    if process is not None and process.incarnation == message.incarnation:
+    if _is_running(job, message):
         job.outage_errors[message.member] = report.outage
         if report.earlier_state:
             job.earlier_state, job.tracked = report.earlier_state, True

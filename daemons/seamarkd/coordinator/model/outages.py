@@ -21,6 +21,7 @@ from seamarkd.common.worker_exits import exception_in
 
 PAUSES = (0.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 """Seconds before each try. The first is immediate, as after any failure, and the last pause repeats."""
+LONGEST_ERROR = 400
 
 
 class Outage(NamedTuple):

@@ -120,6 +120,8 @@ class Progress:
     def __init__(self) -> None:
         self.faults: list[Fault] = []
         self.ended_at = 0.0
+        self._excused: list[tuple[float, Run]] = []
+        """The ends of the runs whose faults don't count."""
         self._ended = self._further = self._saved = self._first_after_save = NO_RUN
         self._to_surpass: dict[Hashable, int] = {}
         """By wrapped call and training: the counts of a tracked loop, since the last new save."""
@@ -224,7 +226,8 @@ class Progress:
 
     def run_at(self, time: float, present: Run) -> Run:
         """The run that the job was in at this time, as far as it matters to its faults."""
-        return next((fault.run for fault in self.faults if fault.at >= time), present)
+        ends = [*((fault.at, fault.run) for fault in self.faults), *self._excused]
+        return min((end for end in ends if end[0] >= time), default=(time, present))[1]
 
     @property
     def shows_nothing(self) -> bool:
@@ -238,6 +241,11 @@ class Progress:
         if fault.run >= self._further:
             self.faults.append(fault)
             del self.faults[1:-KEPT]
+
+    def excuse(self, now: float, run: Run) -> None:
+        """Records the end of a run whose fault doesn't count, so that later runs get no credit for its checkpoints."""
+        self._excused.append((now, run))
+        del self._excused[1:-KEPT]
 
     def forgive(self) -> None:
         """Forgets all faults, because the job leaves the host that seems to have caused them."""
