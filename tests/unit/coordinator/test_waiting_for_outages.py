@@ -17,6 +17,7 @@ from seamark.protocol.messages import (
     JobProgress,
     OutageReport,
     Reached,
+    SaveReport,
     SharedState,
     StopJob,
     TrainingReport,
@@ -51,7 +52,7 @@ class Training:
         self.bench.send(JobProgress("job", {"job/0": step}, {"job/0": saved}, committed={"job/0": step}, tracked=True))
         self.bench.send(JobProgress("job", {}, {}, reached=Reached(saved_step=saved, finished=step), tracked=True))
 
-    def report(self, rank: int, report: OutageReport | TrainingReport) -> None:
+    def report(self, rank: int, report: OutageReport | SaveReport | TrainingReport) -> None:
         member = f"job/{rank}"
         text = msgspec.json.encode(report).decode()
         self.bench.send(SharedState("job", member, self.job.processes[member].incarnation, 0, text))
@@ -156,19 +157,26 @@ def test_the_wrapper_and_replica_groups_keep_their_limits() -> None:
     assert (wrapped.failures_until_the_end(), replica.failures_until_the_end()) == (3, 3)
 
 
-def test_a_checkpoint_file_shows_that_the_run_has_trained() -> None:
+@pytest.mark.parametrize(
+    ("lasting", "age", "failures"),
+    [(0.0, 5_000.0, 34), (100.0, 5_000.0, 9), (0.0, 0.0, 34), (100.0, 0.0, 100)],
+    ids=["an old file", "an old file and a slow setup", "a file at each start", "a file after some training"],
+)
+def test_a_script_with_checkpoint_files_of_its_own(lasting: float, age: float, failures: int) -> None:
     training = Training(checkpoint_dir="/ckpt")
     while training.job.state == "RUNNING" and len(training.pauses) < 100:
-        # The node finds the same file after each failure.
-        training.bench.send(JobProgress("job", {}, {}, checkpointed_ago=training.bench.now + 5_000.0))
+        training.wait(lasting)
+        training.bench.send(JobProgress("job", {}, {}, checkpointed_ago=age))
         training.fail()
         training.go_on()
-    assert len(training.pauses) == 34
+    assert len(training.pauses) == failures
 
 
 @pytest.mark.parametrize(("step", "state"), [(20, "STARTING"), (0, "ABORTED")])
-def test_a_run_that_has_trained_waits_for_its_own_bucket(step: int, state: str) -> None:
+def test_a_job_waits_for_its_own_bucket_except_at_its_first_start(step: int, state: str) -> None:
     training = Training()
+    training.wait(1.0)
+    training.report(0, SaveReport("s3://bucket/run", 10, found=True))
     if step:
         training.train(step)
     for member, process in training.job.processes.items():

@@ -484,7 +484,7 @@ class Lifecycle:
         who = "a process" if COMMAND in job.spec.env else f"rank {member.rpartition('/')[2]}"
         cause = f"{who} raised {without_full_stop(shortened(error, outages.LONGEST_ERROR))}" if error else ""
         outage = job.outage = outages.after_failure(
-            open_outage(job), now, job.generation, outage_timeout_of(job), cause
+            open_outage(job, now), now, job.generation, outage_timeout_of(job), cause
         )
         seconds = outages.pause_before_try(outage, now)
         if seconds is None:
@@ -570,7 +570,7 @@ def _is_ended_by_outage(now: float, job: Job) -> bool:
     """
     if not job.after_fault or not suspects_outage(job):
         return False
-    outage = open_outage(job)
+    outage = open_outage(job, now)
     if outage is None and not any(job.outage_errors.values()):
         return False
     if outage is not None and outages.outlasts(outage, now - job.generation_started_at):

@@ -140,7 +140,7 @@ class WorkerReports:
             # Another node has the slot now.
             return acknowledged
         # The exit of a rank that has only lost its peer may have come first, and have begun a restart.
-        if (outage := open_outage(job)) and now < outage.deadline and is_unplaced(report) and not report.hang:
+        if (outage := open_outage(job, now)) and now < outage.deadline and is_unplaced(report) and not report.hang:
             # This rank has lost its peer, which the restart may end before it can report the outage again.
             job.outage_errors.setdefault(report.member, "")
         # During an outage, the exits of a rank's peers and a failing check of the storage say nothing about a host.
@@ -183,8 +183,9 @@ class WorkerReports:
         result = f"rank {rank} asked for the end of the job: {report.reason}"
         if job.state == "STOPPING":
             return self._abort_suspending(now, job, result)
-        if UNREACHABLE in report.reason and has_trained(job) and outage_timeout_of(job):
-            # The repeated setup needs the job's own bucket, which may come back like any other storage.
+        is_first_start = job.generation == 0 and not job.last_step_at
+        if UNREACHABLE in report.reason and not is_first_start and has_trained(job) and outage_timeout_of(job):
+            # The job's own bucket may come back like any other storage. A new job leaves the retry to its scheduler.
             if job.state not in ("STARTING", "RUNNING") or not _is_running(job, report):
                 return []
             job.outage_errors[report.member] = f"StoreError: {report.reason}"

@@ -32,7 +32,7 @@ from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
-from seamarkd.coordinator.model.outages import Outage
+from seamarkd.coordinator.model.outages import Outage, is_brief
 from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
@@ -546,9 +546,14 @@ def has_trained(job: Job) -> bool:
     return max(steps) > 0 or job.has_checkpoint_file or bool(job.earlier_state)
 
 
-def open_outage(job: Job) -> Outage | None:
+def open_outage(job: Job, now: float) -> Outage | None:
     """The job's outage, unless the job has made progress since its latest failure."""
-    return None if job.outage is None or job.progress.got_further_after(job.outage.generation) else job.outage
+    outage = job.outage
+    if outage is None or not job.progress.got_further_after(outage.generation):
+        return outage
+    # Without the step of a save, a new file proves little: a script may write one whenever it starts or fails.
+    is_next_try = job.generation == outage.generation + 1 and not job.checkpoint
+    return outage if is_next_try and is_brief(outage, now - job.generation_started_at) else None
 
 
 def suspects_outage(job: Job) -> bool:

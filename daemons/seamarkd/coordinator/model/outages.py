@@ -56,6 +56,11 @@ def pause_before_try(outage: Outage, now: float) -> float | None:
     return min(PAUSES[min(outage.failures, len(PAUSES)) - 1], outage.deadline - now)
 
 
+def is_brief(outage: Outage, seconds: float) -> bool:
+    """Whether a try that has run for ``seconds`` is too short to have trained, as far as its length can tell."""
+    return seconds < min(outage.deadline - outage.began, SHORT_LIFE)
+
+
 def outlasts(outage: Outage, seconds: float) -> bool:
     """Whether a try that has run for ``seconds`` without progress shows that the outage had ended.
 
