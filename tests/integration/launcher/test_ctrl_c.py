@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from seamarkd.agent.rules.signals import handles
 from support.checkout import PROGRAMS
 from support.standalone import DEADLINE, SEAMARK, TORCH, descendants_of, torchrun, wait_for
 
@@ -53,6 +54,16 @@ def train():
         print("cleans up")
 
 train()
+"""
+SHARDS = """
+import os, time, seamark
+
+for shard in seamark.shards("numbers", size=3, shard_size=1):
+    with shard:
+        print("shard", shard.number)
+        if str(shard.number) == os.environ["BLOCKED"]:
+            time.sleep(600)
+        shard.complete()
 """
 HASTY_LAUNCHER = """
 import subprocess, sys
@@ -99,6 +110,13 @@ class Terminal:
     def press_ctrl_c(self) -> None:
         self._process.send_signal(signal.SIGINT)
 
+    def press_ctrl_z_and_enter_fg(self) -> None:
+        status = Path(f"/proc/{self._process.pid}/status")
+        self.wait(lambda: handles(self._process.pid, signal.SIGTSTP))
+        self._process.send_signal(signal.SIGTSTP)
+        self.wait(lambda: "T (stopped)" in status.read_text())
+        self._process.send_signal(signal.SIGCONT)
+
     def exit_code(self) -> int:
         self.wait(lambda: os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
         assert self.text, "this reads the last lines, before the terminal is closed"
@@ -113,7 +131,7 @@ def terminal(home: Path, *arguments: str | Path, **variables: str) -> Iterator[T
     env = os.environ | places | {"TERM": "xterm", "NO_COLOR": "1"} | variables
     command = [*SEAMARK, "run", "--standalone", *arguments]
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), device)
-    process = subprocess.Popen(command, env=env, cwd=home, start_new_session=True, **streams)
+    process = subprocess.Popen(command, env=env, cwd=home, process_group=0, **streams)
     try:
         yield Terminal(process, screen)
     finally:
@@ -194,6 +212,27 @@ def test_a_rank_keeps_its_time_after_its_launcher_has_exited(tmp_path: Path) -> 
         run.press_ctrl_c()
         assert run.exit_code() == 130
     assert "saved" in run.text.splitlines()
+
+
+def test_ctrl_z_says_that_the_ranks_keep_running(tmp_path: Path) -> None:
+    with terminal(tmp_path, *NO_TORCH, written(tmp_path, WAITS.format(then=""))) as run:
+        run.see("waits")
+        for times in (1, 2):
+            run.press_ctrl_z_and_enter_fg()
+            run.see("the training continues", times)
+        run.press_ctrl_c()
+        assert run.exit_code() == 130
+
+
+def test_a_shard_that_is_interrupted_is_done_by_the_next_job(tmp_path: Path) -> None:
+    command = (*NO_TORCH, "--independent", written(tmp_path, SHARDS))
+    with terminal(tmp_path, *command, BLOCKED="1") as first:
+        first.see("shard 1")
+        first.press_ctrl_c()
+        assert first.exit_code() == 130
+    with terminal(tmp_path, *command, BLOCKED="") as second:
+        assert second.exit_code() == 0, second.text
+    assert [f"shard {number}\r" in second.text for number in range(3)] == [False, True, True]
 
 
 def test_a_script_that_saves_at_sigterm_gets_that_signal(tmp_path: Path) -> None:

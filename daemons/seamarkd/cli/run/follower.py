@@ -43,7 +43,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
-from seamarkd.cli.run.nonblocking_output import in_background
+from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
@@ -69,6 +69,8 @@ LAST_REQUEST_TIMEOUT = 0.5
 SUBMIT_TIMEOUT = 60.0
 """The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
 LOG_TAIL = "last lines of the failed rank's log:"
+CTRL_Z = "Ctrl-Z stops only this command: the training continues"
+UNWATCHED = ", but no failure is handled until you enter fg or bg"
 PIDS_SHOWN = 64
 LONGEST_COMMAND = 1_000
 MAY_BE_SECRET = re.compile(r"--env\b|(token|key|secret|password)[ =]", re.IGNORECASE)
@@ -115,6 +117,8 @@ class Follower:
         self._output = output
         self._screen = output.screen if output else Lines()
         self._told_to_end = False
+        self._continued_at = 0.0
+        """When this command was continued after Ctrl-Z."""
         self._is_launcher = is_launcher
         self._reader: int | None = None
         """The pid of rank 0, if it may read this command's input."""
@@ -203,6 +207,8 @@ class Follower:
 
     def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
         previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
+        if signal.getsignal(signal.SIGTSTP) is signal.SIG_DFL:
+            signal.signal(signal.SIGTSTP, self._on_ctrl_z)
         # A signal ends the wait for messages. Polling for signals would take CPU time from training.
         self._signal_fd, signals = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
@@ -226,6 +232,8 @@ class Follower:
             for signum, handler in previous.items():
                 # From now on Ctrl-C ends this command, and the other signals have no effect.
                 signal.signal(signum, handler if signum == signal.SIGINT else signal.SIG_IGN)
+            if signal.getsignal(signal.SIGTSTP) == self._on_ctrl_z:
+                signal.signal(signal.SIGTSTP, signal.SIG_DFL)
             os.close(signals)
             os.close(self._signal_fd)
         return self._conclude(status)
@@ -248,6 +256,8 @@ class Follower:
             message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
             with suppress(BlockingIOError):
                 os.read(self._signal_fd, signal.NSIG)
+            # While this command was stopped, it could not hear the coordinator.
+            heard_at = max(heard_at, self._continued_at)
             if message is not None:
                 heard_at = time.monotonic()
             elif self._signals.stopping and time.monotonic() - heard_at > ANSWER_TIMEOUT:
@@ -366,6 +376,15 @@ class Follower:
             return
         self._told_to_end |= signum in (signal.SIGINT, signal.SIGTERM)
         self._print(self._signals.received(time.monotonic(), signum))
+
+    def _on_ctrl_z(self, signum: int, frame: FrameType | None) -> None:
+        """Says that the ranks keep running, as they do under torchrun, and then stops this process."""
+        self._print(CTRL_Z + UNWATCHED if self._is_launcher else CTRL_Z)
+        drain_stderr()
+        signal.signal(signum, signal.SIG_DFL)
+        signal.raise_signal(signum)
+        signal.signal(signum, self._on_ctrl_z)
+        self._continued_at = time.monotonic()
 
     def _has_shown_cause(self, status: JobStatus) -> bool:
         """Whether the job has ended by an exception whose traceback is on the terminal already."""
