@@ -9,11 +9,12 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
+from seamarkd.config.directories import IN_MEMORY
 from support.full_disks import Disk, disk_of
 from support.standalone import SEAMARK, Run, wait_for
 
@@ -77,6 +78,8 @@ class Jobs(ExitStack):
 def jobs(tmp_path: Path) -> Iterator[Jobs]:
     with disk_of(tmp_path / "d", "16m") as disk, Jobs(tmp_path, disk) as made:
         yield made
+    with suppress(OSError):
+        (IN_MEMORY / f"seamark-run-{os.geteuid()}").rmdir()
 
 
 def wait_said(run: Run, text: str) -> str:

@@ -24,7 +24,7 @@ def write(spool: Spool, text: bytes, mode: str = "ab") -> None:
 
 @pytest.mark.parametrize(
     ("size", "unread", "first"),
-    [(100, 100, 0), (MIB, MIB, MIB - TAIL_BYTES), (MIB, 5_000, 4_096), (5 * MIB, 0, 3 * MIB)],
+    [(100, 100, 0), (MIB, MIB, MIB - TAIL_BYTES), (MIB, 5_000, 4_096), (2 * MIB, 0, 0), (5 * MIB, 0, 4 * MIB)],
 )
 def test_memory_holds_what_is_unread_up_to_the_limit(size: int, unread: int, first: int) -> None:
     assert first_needed(size, unread, limit=2 * MIB) == first

@@ -12,7 +12,7 @@ from seamark._base.disk_space import NO_ROOM, free_bytes
 from seamark._base.script_files import largest_checkpoint, sizes_on_disk_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.disk.reader import newest_step
-from seamark._storage.disk.room import Removal, Room, has_plenty, plan_checkpoint, removal_for_script
+from seamark._storage.disk.room import DiskSpace, Removal, has_plenty, plan_checkpoint, removal_for_script
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._torch.tensors import tensors_by_path
 from seamark._worker.notices import report_found, tell_user
@@ -113,17 +113,17 @@ def _newest_before(directory: StateDirectory, step: int, complete: int | None) -
     return newest if newest is not None and newest < step else None
 
 
-def _measure(directory: StateDirectory, newest: int | None) -> Room:
+def _measure(directory: StateDirectory, newest: int | None) -> DiskSpace:
     """Returns the sizes of the checkpoints up to ``newest``, the newest complete step."""
     if newest is None:
-        return Room()
+        return DiskSpace()
     sizes, pinned = Counter[int](), directory.pinned()
     for file in directory.files():
         sizes[file.step] += file.size
     older = {step: size for step, size in sizes.items() if step < newest and step not in pinned}
     # Hosts with disks of their own would be left with parts of a step that nobody can complete.
     is_fixed = newest in pinned or newest != newest_step(directory)
-    return Room(older=older, newest=sizes[newest], is_newest_fixed=is_fixed)
+    return DiskSpace(older=older, newest=sizes[newest], is_newest_fixed=is_fixed)
 
 
 def _remove_all_older(directory: StateDirectory, newest: int | None) -> bool:

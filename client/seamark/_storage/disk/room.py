@@ -13,7 +13,7 @@ WHOLE_STATE = 0.75
 """The share of Seamark's checkpoint size from which a script's checkpoint is taken to include the optimizer."""
 
 
-class Room(NamedTuple):
+class DiskSpace(NamedTuple):
     """The space on the disk of a checkpoint directory, in bytes.
 
     Attributes:
@@ -37,7 +37,7 @@ class Room(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """The checkpoints to remove: the steps from `Room.older`, and perhaps the newest complete one."""
+    """The checkpoints to remove: the steps from `DiskSpace.older`, and perhaps the newest complete one."""
 
     older: list[int]
     newest: bool = False
@@ -60,7 +60,7 @@ def has_plenty(free: float, size: int, script: int) -> bool:
     return free >= 2 * (size + max(size, script))
 
 
-def plan_checkpoint(room: Room, size: int, wanted: int) -> Plan:
+def plan_checkpoint(room: DiskSpace, size: int, wanted: int) -> Plan:
     """Decides how many checkpoints of ``size`` bytes to keep, up to ``wanted``.
 
     If possible, the script has room for its next save even while Seamark writes. That save is assumed to be at least as
@@ -79,7 +79,7 @@ def plan_checkpoint(room: Room, size: int, wanted: int) -> Plan:
     return Plan(1, Removal(steps, newest=total - room.newest < size <= total and room.can_spare_newest))
 
 
-def removal_for_script(room: Room, needed: int) -> Removal:
+def removal_for_script(room: DiskSpace, needed: int) -> Removal:
     """Chooses the checkpoints to remove so that the script can write ``needed`` bytes."""
     free, steps = room.free, []
     for step in sorted(room.older):

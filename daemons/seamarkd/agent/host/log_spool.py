@@ -50,8 +50,11 @@ def first_needed(size: int, unread: int, limit: int) -> int:
         unread: the first offset that the log file or the terminal still lacks.
         limit: the most bytes to keep for them.
     """
+    if size - unread > limit:
+        # As in a log file, half is freed at once, so that a slow reader has few gaps.
+        unread = size - limit // 2
     # The end stays in any case, for the report of a failure.
-    return max(0, size - limit, min(unread, size - TAIL_BYTES)) // BLOCK * BLOCK
+    return max(0, min(unread, size - TAIL_BYTES)) // BLOCK * BLOCK
 
 
 def create_log_if_room(wanted: Path) -> Path | None:
@@ -137,7 +140,8 @@ class Spool:
         if size < max(self._copied, self._printed):
             # The script has opened /dev/stdout for writing, which truncates it.
             self._start = self._copied = self._printed = 0
-        if (start := first_needed(size, self._unread(), self._limit)) >= self._start + FREED_AT_ONCE:
+        start = first_needed(size, max(self._unread(), self._start), self._limit)
+        if start >= self._start + FREED_AT_ONCE:
             self._start = start
             punch_hole(self._text, start)
             punch_hole(self._stderr, start)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark._storage.disk.room import Plan, Removal, Room, has_plenty, plan_checkpoint, removal_for_script
+from seamark._storage.disk.room import DiskSpace, Plan, Removal, has_plenty, plan_checkpoint, removal_for_script
 from seamark.integrations.runs.directory import saved_at
 
 TWO_OLDER = {10: 100, 20: 100}
@@ -15,39 +15,39 @@ TWO_OLDER = {10: 100, 20: 100}
 @pytest.mark.parametrize(
     ("room", "plan"),
     [
-        (Room(1_000, TWO_OLDER, 100), Plan(3, Removal([]))),
-        (Room(200, TWO_OLDER, 100), Plan(3, Removal([]))),
-        (Room(199, TWO_OLDER, 100), Plan(2, Removal([10]))),
-        (Room(200, TWO_OLDER, 100, script=150), Plan(2, Removal([10]))),
-        (Room(0, TWO_OLDER, 100, script=100), Plan(1, Removal([10, 20]))),
+        (DiskSpace(1_000, TWO_OLDER, 100), Plan(3, Removal([]))),
+        (DiskSpace(200, TWO_OLDER, 100), Plan(3, Removal([]))),
+        (DiskSpace(199, TWO_OLDER, 100), Plan(2, Removal([10]))),
+        (DiskSpace(200, TWO_OLDER, 100, script=150), Plan(2, Removal([10]))),
+        (DiskSpace(0, TWO_OLDER, 100, script=100), Plan(1, Removal([10, 20]))),
         # The new one borrows the script's room, or replaces the last one if the script's can stand in.
-        (Room(100, {}, 100, script=100), Plan(1, Removal([]))),
-        (Room(90, {}, 100, script=80), Plan(1, Removal([], newest=True))),
-        (Room(90, {}, 100, script=30), Plan(1, Removal([]))),
-        (Room(90, {}, 100, is_newest_fixed=True, script=80), Plan(1, Removal([]))),
+        (DiskSpace(100, {}, 100, script=100), Plan(1, Removal([]))),
+        (DiskSpace(90, {}, 100, script=80), Plan(1, Removal([], newest=True))),
+        (DiskSpace(90, {}, 100, script=30), Plan(1, Removal([]))),
+        (DiskSpace(90, {}, 100, is_newest_fixed=True, script=80), Plan(1, Removal([]))),
         # No checkpoint fits beside the script's.
-        (Room(150, script=100), Plan(0, Removal([]))),
-        (Room(50, {}, 100, script=100), Plan(0, Removal([], newest=True))),
-        (Room(10, {}, 100, script=30), Plan(0, Removal([]))),
-        (Room(150), Plan(1, Removal([]))),
+        (DiskSpace(150, script=100), Plan(0, Removal([]))),
+        (DiskSpace(50, {}, 100, script=100), Plan(0, Removal([], newest=True))),
+        (DiskSpace(10, {}, 100, script=30), Plan(0, Removal([]))),
+        (DiskSpace(150), Plan(1, Removal([]))),
     ],
 )
-def test_checkpoints_leave_room_for_the_scripts_next_save(room: Room, plan: Plan) -> None:
+def test_checkpoints_leave_room_for_the_scripts_next_save(room: DiskSpace, plan: Plan) -> None:
     assert plan_checkpoint(room, 100, wanted=3) == plan
 
 
 @pytest.mark.parametrize(
     ("room", "removal"),
     [
-        (Room(150, TWO_OLDER, 100, script=150), Removal([])),
-        (Room(50, TWO_OLDER, 100, script=150), Removal([10])),
-        (Room(0, TWO_OLDER, 100, script=250), Removal([10, 20], newest=True)),
+        (DiskSpace(150, TWO_OLDER, 100, script=150), Removal([])),
+        (DiskSpace(50, TWO_OLDER, 100, script=150), Removal([10])),
+        (DiskSpace(0, TWO_OLDER, 100, script=250), Removal([10, 20], newest=True)),
         # The last one stays if its room would not be enough, or if the script saves only its weights.
-        (Room(0, TWO_OLDER, 100, script=301), Removal([10, 20])),
-        (Room(0, {}, 100, script=33), Removal([])),
+        (DiskSpace(0, TWO_OLDER, 100, script=301), Removal([10, 20])),
+        (DiskSpace(0, {}, 100, script=33), Removal([])),
     ],
 )
-def test_the_oldest_checkpoints_give_way_first(room: Room, removal: Removal) -> None:
+def test_the_oldest_checkpoints_give_way_first(room: DiskSpace, removal: Removal) -> None:
     assert removal_for_script(room, room.script) == removal
 
 
