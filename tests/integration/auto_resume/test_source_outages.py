@@ -94,7 +94,8 @@ def test_a_job_outlasts_an_outage(tmp_path: Path, source: Source, undisturbed: s
         terminal = run.text()
     assert (tmp_path / "weights").read_text() == undisturbed
     assert terminal.count("raised urllib.error.HTTPError: HTTP Error 502: Bad Gateway; this may be an outage") == 4
-    assert terminal.count('fetch("scale")') == 1, terminal
+    # mp.spawn raises the error of only one rank, which may be the one that has lost its peer.
+    assert terminal.count('fetch("scale")') in ((0, 1) if spawns else (1,)), terminal
 
 
 def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
