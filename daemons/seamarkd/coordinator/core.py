@@ -139,10 +139,10 @@ class Coordinator:
         signals = Signals(cluster)
         paces = self._paces = Paces(cluster, quarantine.leave)
         silent_hosts = self._silent_hosts = SilentHosts(cluster, failures, lifecycle, stores, history)
-        waits = self._waits = Waits(cluster, failures, silent_hosts)
         logs = LogRequests(cluster, history)
         copies = self._copies = CopyResults(cluster, lifecycle)
         reachability = self._reachability = Reachability(cluster, failures, stores)
+        waits = self._waits = Waits(cluster, failures, silent_hosts, reachability)
         unseen = self._unseen_losses = UnseenLosses(cluster, failures, stores, history)
         self._events = LighthouseEvents(
             cluster, shards, failures, lifecycle, stores, history, reachability, unseen, quarantine, waits

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from seamark.protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
 from seamarkd.common.detectors import COORDINATOR, NO_RANK_WORKS
 from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
@@ -22,10 +23,13 @@ LONGEST_RETRANSMISSION = 120.0
 class Waits:
     """Handles the stalled ranks and silent hosts of jobs that run outside the restart wrapper."""
 
-    def __init__(self, cluster: Cluster, failures: Failures, silent_hosts: SilentHosts) -> None:
+    def __init__(
+        self, cluster: Cluster, failures: Failures, silent_hosts: SilentHosts, reachability: Reachability
+    ) -> None:
         self._cluster = cluster
         self._failures = failures
         self._silent_hosts = silent_hosts
+        self._reachability = reachability
 
     def reported(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Records which ranks of one node are stalled. The next `tick` judges them, once for all nodes."""
@@ -88,7 +92,9 @@ class Waits:
         self._cluster.add_failure(now, job, as_event(job, failure), alone=False)
         job.waits.hung(job.last_step, deadline)
         job.waits.forget_reports()
-        return self._failures.loop_hangs(now, job, why)
+        # Two hosts that both reach this daemon may have lost the link between them.
+        probes = self._reachability.failed(now, job, failure)
+        return [*probes, *self._failures.loop_hangs(now, job, why)]
 
 
 def _at_most(limit: float, stall: Stall) -> Stall:
