@@ -56,12 +56,12 @@ def given_group_timeout() -> float:
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     given = [timedelta()]
     for group in group_names():
-        for device in () if group.group_desc.startswith(OWN_GROUPS) else group._device_types:
-            # Some backends have no options.
-            with suppress(AttributeError, RuntimeError):
-                timeout = group._get_backend(device).options._timeout
-                if timeout != c10d._get_default_timeout(c10d.get_backend(group)):
-                    given.append(timeout)
+        # The groups and backends of other libraries may lack these private parts.
+        with suppress(AttributeError, RuntimeError, ValueError):
+            if not group.group_desc.startswith(OWN_GROUPS):
+                default = c10d._get_default_timeout(c10d.get_backend(group))
+                timeouts = (group._get_backend(device).options._timeout for device in group._device_types)
+                given.extend(timeout for timeout in timeouts if timeout != default)
     return max(given).total_seconds()
 
 

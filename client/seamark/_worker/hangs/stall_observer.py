@@ -63,9 +63,9 @@ class StallObserver:
         signs, self._signs, self._looked_at = self._signs, page.signs, now
         if page.activity is not Activity.DEBUGGER:
             self._in_step, self._in_pause = self._in_step + turn, self._in_pause + turn
-        if (pings := page.pings) != self._pings:
-            PAUSES.add_step(self._in_step / (pings - self._pings))
-            self._pings, self._in_step, self._counts = pings, 0.0, None
+        if (steps := page.pings - self._pings) > 0:
+            PAUSES.add_step(self._in_step / steps)
+            self._pings, self._in_step, self._counts = self._pings + steps, 0.0, None
             self._end_pause()
             page.describe(Activity.ELSEWHERE, "")
         elif self._in_step >= OBSERVED_AFTER * page.timeouts.shortest:
