@@ -1,5 +1,7 @@
 """A loop with ``seamark.track`` survives kills, a NaN and a hang."""
 
+import re
+
 import pytest
 
 from support import bad_step_jobs
@@ -28,5 +30,6 @@ def test_a_hang_is_found_and_explained(tmp_path):
     with standalone(tmp_path, *options, script=PROGRAMS / "watched_loop.py", arguments=arguments) as run:
         assert run.finish() == 0, run.text() + run.logs()
         (incident,) = run.incidents()
+        assert re.search(r"no rank makes progress for \d+ s: rank 1 waits at \S+ in load_batch", run.text())
     assert incident["failures"][0]["rank"] == 1
     assert "in load_batch" in incident["failures"][0]["cause"]["text"]

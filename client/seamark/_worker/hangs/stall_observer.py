@@ -8,7 +8,6 @@ collectives go on, at which line the main thread is, and whether it waits for ot
 from __future__ import annotations
 
 import os
-import threading
 from contextlib import suppress
 
 from seamark._base.proc import stat_fields
@@ -108,7 +107,8 @@ class StallObserver:
 
         With a GPU the CPU time does not count, because the driver spins while it waits.
         """
-        fields = stat_fields(f"/proc/self/task/{threading.main_thread().native_id}/stat")
+        # After a fork, Python 3.11 still has the parent's id in ``main_thread().native_id``.
+        fields = stat_fields(f"/proc/self/task/{os.getpid()}/stat")
         faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
         is_asleep, allocates = fields[0] == "S" and ticks == self._ticks, faults - self._faults >= LEAST_FAULTS
         self._faults, self._ticks = faults, ticks
