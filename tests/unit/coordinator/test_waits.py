@@ -131,6 +131,15 @@ def test_a_step_that_stalls_again_gets_six_times_as_long_and_so_do_later_ones():
     assert [job.stall(7, 900), job.stall(7, 900), job.stall(14, 900), job.stall(21, 9000)] == [600, None, None, 3600]
 
 
+def test_an_extended_timeout_is_explained():
+    job = Job()
+    job.stall(7, 900)
+    job.waits.report(0.0, ["job/0", "job/1"], {f"job/{rank}": [stall(rank, ELSEWHERE, 700.0)] for rank in range(2)})
+    job.waits.judge(0.0, SLOTS, 7, 30.0)
+    assert job.waits.shown.text.startswith("ranks 0, 1 wait. The limit is extended")
+    assert job.waits.shown.restarts_in == 2900.0
+
+
 def test_a_hang_that_does_not_repeat_changes_no_timeout():
     job = Job()
     assert [job.stall(7, 900), job.stall(7, 100), job.stall(14, 900)] == [600, None, 600]

@@ -24,6 +24,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from seamark._base.environment import DEADLOCK_TIMEOUT, HOST_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._base.shortening import listed
 from seamark.protocol.messages import (
@@ -46,6 +48,7 @@ LONGER = 6
 REPORT_HOLDS = 5.0
 """Seconds for which a stall report is valid. Agents repeat it every second."""
 PLACES_NAMED = 3
+EXTENDED = "The limit is extended, because a restart did not end an earlier stall"
 
 _VERBS = {
     IN_COLLECTIVE: ("waits in a collective or for its GPU", "wait in a collective or for their GPUs"),
@@ -189,10 +192,13 @@ class JobWaits:
         ranks = [rank for slot in slots for rank in self._reports.get(slot.member, (now, [Stall(slot.rank)]))[1]]
         silent = {node: now - since for node, since in self.silent_since.items()}
         on_trial = self._on_trial if step == self._hung_step else {}
-        found = judge(ranks, silent, host_timeout, self._granted | on_trial)
+        granted = self._granted | on_trial
+        found = judge(ranks, silent, host_timeout, granted)
         if found is not None and found.deadline.setting in on_trial and found.deadline.elapsed > self._hung_after:
             self._is_overdue = True
         self.shown = found.wait if found is not None and found.is_shown else None
+        if found is not None and self.shown and granted.get(found.deadline.setting) == found.deadline.timeout:
+            self.shown = replace(self.shown, text=f"{self.shown.text}. {EXTENDED}")
         return found
 
     def hung(self, step: int, deadline: Deadline) -> None:
