@@ -73,7 +73,8 @@ def test_a_dated_directory_may_be_made_in_the_loop(trial, tmp_path, script):
 
 
 def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
-    download = "if not os.path.exists('data'): print('downloads'); os.mkdir('data'); Path('data/a').write_text('1')"
+    fetch = "print('downloads', flush=True); os.mkdir('data'); Path('data/a').write_text('1')"
+    download = f"if not os.path.exists('data'): {fetch}"
     write(script, f"{download}\nPath('data/a').read_text(); out = 'data'", end=SAVE)
     out = tmp_path / "out"
     assert [trial(out, script, kill_at=13), trial(out, script)] == [KILLED, 0]
