@@ -150,8 +150,13 @@ def test_the_steps_before_the_one_that_stalled_keep_their_timeout():
     assert [job.stall(7, 900), job.stall(5, 900)] == [600, 600]
 
 
-def test_repeated_extensions_end_at_the_step_timeout():
-    job = Job()
+def test_the_first_step_of_a_process_may_compute_without_a_limit():
+    assert judged(1e6, COMPUTES, timeouts=(60.0, 600.0, 3600.0, True)).wait.restarts_in == NEVER
+
+
+@pytest.mark.parametrize("is_first_step", [False, True])
+def test_repeated_extensions_end_at_the_step_timeout(is_first_step):
+    job = Job((60.0, 600.0, 3600.0, is_first_step))
     assert [job.stall(7, 9000, IN_COLLECTIVE) for _ in range(5)] == [60, 360, 2160, 3600, 3600]
 
 

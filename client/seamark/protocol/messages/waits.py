@@ -22,6 +22,7 @@ class Stall(Part, frozen=True):
         deadlock_timeout: how long all ranks may wait in collectives.
         wait_timeout: how long this rank may do no work.
         step_timeout: how long this rank may make no progress, even if it computes.
+        is_first_step: whether the process has completed no step yet. The step timeout does not apply then.
     """
 
     rank: Count
@@ -32,6 +33,7 @@ class Stall(Part, frozen=True):
     deadlock_timeout: Duration = 0.0
     wait_timeout: Duration = 0.0
     step_timeout: Duration = 0.0
+    is_first_step: bool = False
 
 
 class Wait(Part, frozen=True):

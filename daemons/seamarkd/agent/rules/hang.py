@@ -261,8 +261,8 @@ class HangWatch:
             idle, activity = in_activity, IN_COLLECTIVE
         if seconds < REPORTED_AFTER * limits.shortest:
             return None
-        step_timeout = 0.0 if reading.pings == reading.pings_before else limits.stepless
-        return Stall(rank, activity, seconds, idle, line, limits.deadlock, limits.idle, step_timeout)
+        is_first_step = reading.pings == reading.pings_before
+        return Stall(rank, activity, seconds, idle, line, limits.deadlock, limits.idle, limits.stepless, is_first_step)
 
     def _run_clocks(self, now: float, reading: Reading) -> None:
         last, paused = self._last, now - self._looked if self._looked >= 0 else 0.0

@@ -95,8 +95,11 @@ def judge(
     def deadline(setting: str, timeout: float, elapsed: float) -> Deadline:
         return Deadline(setting, max(timeout or math.inf, granted.get(setting, 0.0)), elapsed)
 
+    def of_step(rank: Stall) -> Deadline:
+        return deadline(STEP_TIMEOUT, 0.0 if rank.is_first_step else rank.step_timeout, rank.seconds)
+
     def of_rank(rank: Stall) -> Deadline:
-        step = deadline(STEP_TIMEOUT, rank.step_timeout, rank.seconds)
+        step = of_step(rank)
         wait = deadline(WAIT_TIMEOUT, rank.wait_timeout, rank.idle)
         return step if rank.activity == COMPUTES or step.left < wait.left else wait
 
@@ -115,8 +118,7 @@ def judge(
     elif kind == IN_COLLECTIVE:
         # The step timeout also ends a deadlock, in case the user has made it the shorter one.
         deadlocks = [deadline(DEADLOCK_TIMEOUT, rank.deadlock_timeout, rank.idle) for rank in ranks]
-        steps = [deadline(STEP_TIMEOUT, rank.step_timeout, rank.seconds) for rank in ranks]
-        last = min(max(deadlocks, key=_left), max(steps, key=_left), key=_left)
+        last = min(max(deadlocks, key=_left), max(map(of_step, ranks), key=_left), key=_left)
     else:
         last = max(map(of_rank, ranks), key=_left)
     named_after = max(rank.deadlock_timeout for rank in ranks) or NAMED_AFTER
