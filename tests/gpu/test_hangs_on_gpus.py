@@ -12,8 +12,10 @@ def sample_metrics():
     while not time.sleep(0.5):
         sum(range(100_000))
 
+lock = ctypes.pointer(ctypes.c_int())  # the native thread uses it until the process ends
+
 def poll_like_a_proxy():
-    libc, lock = ctypes.CDLL(None), ctypes.pointer(ctypes.c_int())
+    libc = ctypes.CDLL(None)
     libc.pthread_spin_init(lock, 0), libc.pthread_spin_lock(lock)
     libc.pthread_create(ctypes.pointer(ctypes.c_ulong()), None, libc.pthread_spin_lock, lock)
 
