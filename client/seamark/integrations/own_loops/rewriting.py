@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
-HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.hooks", "__seamark__"
+HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.loop_hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
 """Matches the names of functions whose loops are never instrumented."""
 OF_TRAINING = re.compile("train|optim|step|epoch|fit|backward|grad|loss", re.IGNORECASE)

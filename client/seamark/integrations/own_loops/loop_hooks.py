@@ -1,0 +1,138 @@
+"""The hooks that instrumented loops call.
+
+This module imports neither torch nor numpy. Before torch is imported, and in any other process or thread, each
+hook behaves like the script's original code.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from itertools import repeat as repeat
+from typing import TYPE_CHECKING, Any
+
+from seamark._base.environment import WORKER
+from seamark._base.patching import after_call, before_call
+from seamark._worker.hook_errors import contained
+from seamark._worker.step_hooks import timed
+from seamark.integrations.own_loops.rewriting import Site
+from seamark.integrations.runs import file_hooks
+from seamark.integrations.runs.run import RUN
+
+if TYPE_CHECKING:
+    from seamark.integrations.own_loops.tracker import Tracker
+
+cold: set[str] = set()
+"""The names of the loop sites that turned out not to train. They run without tracking."""
+sites: dict[str, Site] = {}
+optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+"""All live optimizers that this process has created."""
+
+_script: tuple[int, int] | None = None
+"""The process and the thread that run the script, once it has imported torch."""
+_tracker: Tracker | None = None
+
+
+def is_compiling() -> bool:
+    """Returns False. This placeholder is later replaced by torch's function, which the compiler recognizes."""
+    return False
+
+
+def loop(site: str, iterable: Callable[[], Any]) -> Any:
+    """Returns the iterable for an instrumented loop: a tracked one if it may train, otherwise the original."""
+    # In a function that the compiler has given up, it may still trace this one.
+    if is_compiling():
+        return iterable()
+    if _is_script() and site in sites:
+        return tracker().enter(sites[site], iterable)
+    if _script is None or _script[0] != os.getpid():
+        cold.add(site)
+    return iterable()
+
+
+def call(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Calls the function that the script names ``iter`` or ``next``, tracking the iterator's position if needed."""
+    if is_compiling() or _tracker is None or not _tracker.is_following or not _is_script():
+        return function(*arguments)
+    return _tracker.iterators.call(function, *arguments)
+
+
+def _is_script() -> bool:
+    return _script == (os.getpid(), threading.get_ident()) and not _is_under_compiler()
+
+
+def _is_under_compiler() -> bool:
+    """Returns False.
+
+    This placeholder is later replaced by a check that also detects functions which ``torch.compile`` could not capture
+    whole.
+    """
+    return False
+
+
+def tracker() -> Tracker:
+    """Returns this process's loop tracker, creating it on first use. Call it only after torch is imported."""
+    global _tracker
+    if _tracker is None:
+        from seamark.integrations.own_loops.tracker import Tracker
+
+        _tracker = Tracker(cold, sites, optimizers)
+    return _tracker
+
+
+def _join_group(store: Any, ranks: int) -> None:
+    """Shares the saved loops with a new process group, and enables the hooks in a forked child.
+
+    The hooks stay off until a child creates a process group, so that DataLoader workers are unaffected.
+    """
+    global _script, _tracker
+    if _script and _script[0] != os.getpid() and WORKER in os.environ:
+        _script, _tracker = (os.getpid(), threading.get_ident()), None
+        cold.clear()
+        RUN.follow_fork()
+    if RUN.pid:
+        RUN.offer(store, ranks)
+
+
+def watch_torch() -> None:
+    """Installs the hooks in torch that find a training loop. Call it when the script has imported torch."""
+    global _script, is_compiling, _is_under_compiler
+    import torch
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from seamark._torch import hooks
+    from seamark._torch.group import after_each_default_group
+
+    @timed
+    def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        if _script == (os.getpid(), threading.get_ident()):
+            try:
+                tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
+            except Exception:
+                with contained():
+                    raise
+
+    def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
+        """Counts ``GradScaler.step`` as an update, as even an overflow changes the scale and the data position."""
+        if not is_compiling() and _is_script() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
+            before_update(optimizer, (), {})
+
+    def before_backward(outputs: Any) -> None:
+        if _script and _script[0] == os.getpid() and (_tracker is None or _tracker.needs_backward_passes):
+            with contained():
+                tracker().before_backward(outputs, is_in_script=_is_script())
+
+    _script = os.getpid(), threading.main_thread().ident or 0
+    is_compiling, _is_under_compiler = torch.compiler.is_compiling, hooks.compiler_callback
+    cold.clear()
+    register_optimizer_step_pre_hook(hooks.never_compiled(before_update))
+    before_call(torch.amp.GradScaler, "step", before_scaled_update)
+    hooks.before_each_backward(before_backward)
+    after_call(torch.optim.Optimizer, "__init__", optimizers.add)
+    # The tracker watches all loaders, also those that begin a pass before the first loop.
+    after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
+    after_each_default_group(_join_group)
+    file_hooks.watch_saves(torch, "save", "f")
+    file_hooks.watch_loads(torch, "load", "f")
