@@ -18,7 +18,7 @@ from seamark._state.trained import stable_entries
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations._core.attaching import Unsupported
 from seamark.integrations._core.attributes import Holder
-from seamark.integrations._transformers import deepspeed_engine
+from seamark.integrations._deepspeed import deepspeed_engine
 
 ON_GPU = torch.cuda.is_available()
 BF16 = {"bf16": {"enabled": True}}

@@ -134,7 +134,7 @@ FUNCTIONS = [thing for thing in THINGS if type(thing) is FunctionType and is_of_
 OWNERS = [thing for thing in THINGS if issubclass(type(thing), type) and is_of_framework(vars(thing).get("__module__"))]
 OWNERS += [module for name, module in sys.modules.items() if is_of_framework(name) and type(module) is ModuleType]
 KNOWN = {name for function in FUNCTIONS for code in codes_in(function.__code__) for name in code.co_names}
-ADAPTER = {"transformers": "_transformers/loop.py", "deepspeed": "_transformers/deepspeed_*.py"}.get(
+ADAPTER = {"transformers": "_transformers/loop.py", "deepspeed": "_deepspeed/deepspeed_engine.py"}.get(
     KIND, f"_{KIND}/*.py"
 )
 SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("integrations").glob(ADAPTER)))

@@ -87,7 +87,7 @@ class Probe:
 
     def watch_deepspeed(self) -> None:
         """Counts each update of a DeepSpeed engine as one step. Call it when DeepSpeed is imported."""
-        from seamark.integrations._transformers.deepspeed_engine import around_updates
+        from seamark.integrations._deepspeed.deepspeed_engine import around_updates
 
         around_updates(self._before_step, self._after_step)
 

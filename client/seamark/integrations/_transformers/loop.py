@@ -31,8 +31,8 @@ from seamark.integrations._core import found_trainings
 from seamark.integrations._core.attached import AttachedTraining, refused_together
 from seamark.integrations._core.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
 from seamark.integrations._core.attributes import Holder
+from seamark.integrations._deepspeed import deepspeed_engine
 from seamark.integrations._trainer_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
-from seamark.integrations._transformers import deepspeed_engine
 
 OLDEST, NEWEST = (5, 3), (5, 27)
 """The oldest and newest transformers versions that this module is tested with."""
