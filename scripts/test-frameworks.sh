@@ -39,7 +39,7 @@ for name; do
     trl)
         install trl peft torchao
         python -m pytest tests/unit/client/integrations/test_frozen_weights.py
-        python -m pytest tests/integration/frameworks/test_auto_resume_trl.py
+        python -m pytest tests/integration/frameworks/test_auto_resume_trl.py tests/integration/auto_resume/test_patches.py
         python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
         on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
         ;;
@@ -60,7 +60,7 @@ for name; do
         ;;
     loggers)
         install wandb mlflow-skinny sqlalchemy alembic optuna
-        python -m pytest tests/integration/auto_resume/test_loggers_and_sweeps.py
+        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,patches}.py
         ;;
     public | public:*)
         chosen=()

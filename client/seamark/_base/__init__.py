@@ -4,7 +4,7 @@ Processes and the kernel: ``container_init``, ``marks``, ``own_descriptor``, ``p
 and ``timers``.
 
 Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``main_script``,
-``patching``, ``source_files`` and ``user_code``.
+``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``nccl_files`` and ``value_checks``.
 

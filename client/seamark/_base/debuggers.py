@@ -13,6 +13,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from .patching import patch
+
 
 def call_at_quit(function: Callable[[], object]) -> None:
     """Calls ``function`` whenever a debugger is quit, by a command or at the end of its input."""
@@ -45,7 +47,6 @@ def _watch_commands(pdb: ModuleType, function: Callable[[], object]) -> None:
     if (run_command := getattr(debugger, "onecmd", None)) is None:
         return
 
-    @functools.wraps(run_command)
     def onecmd(self: Any, *arguments: Any, **named: Any) -> Any:
         try:
             result = run_command(self, *arguments, **named)
@@ -56,4 +57,4 @@ def _watch_commands(pdb: ModuleType, function: Callable[[], object]) -> None:
             function()
         return result
 
-    debugger.onecmd = onecmd
+    patch(debugger, "onecmd", onecmd)

@@ -1,15 +1,16 @@
 """Keeps a file descriptor open when this process calls exec, without leaking it to subprocesses.
 
-The fork server loads this file by path, so it imports only the standard library.
+The fork server loads this file by path, so it imports only the standard library and ``patching``.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Callable
 from typing import Any
+
+from .patching import patch
 
 
 def keep_in_this_process(fd: int) -> None:
@@ -26,7 +27,6 @@ def keep_in_this_process(fd: int) -> None:
                 os.set_inheritable(fd, inheritable)
 
     def wrapped(execute: Callable[..., None]) -> Callable[..., None]:
-        @functools.wraps(execute)
         def with_descriptor(*args: Any, **kwargs: Any) -> None:
             set_inheritable(True)
             try:
@@ -39,4 +39,4 @@ def keep_in_this_process(fd: int) -> None:
     set_inheritable(False)
     # The other functions of this family call these two.
     for name in ("execv", "execve"):
-        setattr(os, name, wrapped(getattr(os, name)))
+        patch(os, name, wrapped(getattr(os, name)))

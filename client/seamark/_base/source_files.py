@@ -15,6 +15,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from .patching import patch
+
 LOG = "SEAMARK_SOURCE_LOG"
 """The environment variable naming the file to which a job's processes on this host append new digests."""
 MOST_FILES = 2_000
@@ -47,7 +49,7 @@ class SourceFiles:
             self._imported(loader.name, path)
             return stats
 
-        loader.path_stats = noting
+        patch(loader, "path_stats", noting)
 
     def begin(self, directory: str) -> None:
         """Start recording for a new rank whose script is in ``directory``, and read the digests logged so far."""

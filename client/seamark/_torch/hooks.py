@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 import torch
 
+from seamark._base.patching import patch
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 # These are torch's own functions, because the compiler would trace a function around them.
@@ -37,7 +39,7 @@ def before_each_backward(function: Callable[[Any], object]) -> None:
             function(outputs)
         return run(outputs, *more, **named)
 
-    torch.autograd._engine_run_backward = functools.update_wrapper(run_backward, run)
+    patch(torch.autograd, "_engine_run_backward", run_backward)
 
 
 def enable_step_hooks(optimizer: Any) -> None:

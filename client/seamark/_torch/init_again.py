@@ -42,6 +42,8 @@ def give_each_group_new_keys() -> None:
             yield store if number == 1 else c10d.PrefixStore(f"group_{number}_of_{size}", store), rank, size
 
     vars(with_new_keys)["master_store"] = None
+    # A script that calls torch.distributed.rendezvous itself keeps the original, so pickle needs another name for this.
+    with_new_keys.__module__ = c10d.__name__
     c10d.rendezvous = with_new_keys
     _connect_without_pause(master_port)
     destroy_without_deadlock(c10d)

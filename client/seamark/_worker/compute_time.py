@@ -126,7 +126,7 @@ class ComputeTimer:
     def _end_and_begin(self, optimizer: Any) -> None:
         while self._untimed:
             owner, name = self._untimed.pop()
-            setattr(owner, name, _TimedMethod(self, owner, vars(owner)[name]))
+            setattr(owner, name, _TimedMethod(self, owner, name))
         if step := self._close():
             self._next_at = step.began + max(LEAST_INTERVAL, len(step.marks) * MARK_SECONDS / SHARE)
             step.mark()
@@ -171,8 +171,10 @@ class ComputeTimer:
 class _TimedMethod:
     """A descriptor that times a method as a wait. Outside measured steps, callers get the original method."""
 
-    def __init__(self, timer: ComputeTimer, owner: type, method: Any) -> None:
-        self._timer, self._owner, self._method = timer, owner, method
+    def __init__(self, timer: ComputeTimer, owner: type, name: str) -> None:
+        self._timer, self._owner, self._method = timer, owner, vars(owner)[name]
+        # For a method in C++, __get__ without an instance would return a function that no longer binds.
+        self._unbound = getattr(owner, name)
         # torch.compile would take a call of __get__ for a part of the model.
         skip_frames_of(_TimedMethod.__get__)
 
@@ -180,6 +182,8 @@ class _TimedMethod:
         # torch.compile traces this with the forward pass of DDP, and would compile that again for a measured step.
         if torch.compiler.is_compiling():
             return self._method.__get__(instance, kind)
+        if instance is None:
+            return self._unbound
         method, step = self._method.__get__(instance, kind), self._timer.step
         # For a subclass in Python, torch's C++ would take any other function for an override, and call it without end.
         if step is None or step.is_invalid or type(instance) is not self._owner:

@@ -15,6 +15,7 @@ import sys
 from typing import Any
 
 from seamark._base import environment
+from seamark._base.patching import patch
 
 _distances: set[int] = set()
 """The offsets below the job store's port at which a script's TCPStore is redirected to the job's store."""
@@ -27,7 +28,7 @@ def share_job_store(*distances: int) -> None:
     """
     _distances.update(distances)
     store: Any = getattr(sys.modules.get("torch.distributed"), "TCPStore", None)
-    if store is None or getattr(store.__init__, "__module__", None) == __name__:
+    if store is None or hasattr(store.__init__, "is_redirecting"):
         return
     make = store.__init__
 
@@ -46,4 +47,5 @@ def share_job_store(*distances: int) -> None:
                 break
         make(self, host_name, port, world_size, is_master, *more, **named)
 
-    store.__init__ = connect_or_make
+    vars(connect_or_make)["is_redirecting"] = True
+    patch(store, "__init__", connect_or_make)

@@ -9,6 +9,7 @@ from itertools import repeat as repeat
 from types import CodeType
 from typing import Any
 
+from seamark._base.patching import patch
 from seamark._base.user_code import HOOKED_FILES, is_users_file
 from seamark._worker.hook_errors import contained
 from seamark.integrations.own_loops import original_code, packages
@@ -22,15 +23,15 @@ def install() -> None:
     loader: Any = importlib.machinery.SourceFileLoader
     get_code = loader.get_code
 
-    def get_rewritten_code(loader: Any, name: str) -> Any:
+    def get_rewritten_code(loader: Any, fullname: str) -> Any:
         try:
             # So Python reports errors, and writes the .pyc file of the plain code.
-            code = get_code(loader, name)
+            code = get_code(loader, fullname)
         except SyntaxError as error:
             raise error.with_traceback(None) from None
         if code is None or not (is_users_file(code.co_filename) or packages.may_train(code)):
             return code
-        return with_hooks(code, loader.get_data(loader.path), name)
+        return with_hooks(code, loader.get_data(loader.path), fullname)
 
     def get_rewritten_script(*arguments: Any) -> Any:
         """Instruments a script for ``runpy.run_path``, whose helper's signature varies between Python versions."""
@@ -41,7 +42,8 @@ def install() -> None:
         return code if isinstance(found, CodeType) else (code, *found[1:])
 
     get_script = vars(runpy)["_get_code_from_file"]
-    loader.get_code, vars(runpy)["_get_code_from_file"] = get_rewritten_code, get_rewritten_script
+    patch(loader, "get_code", get_rewritten_code)
+    patch(runpy, "_get_code_from_file", get_rewritten_script)
     original_code.install()
 
 

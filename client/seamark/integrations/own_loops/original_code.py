@@ -6,11 +6,12 @@ numba compiles it. dill pickles it, and ``datasets`` names the cache of ``map`` 
 from __future__ import annotations
 
 import sys
+import threading
 from types import CodeType, FunctionType
 from typing import Any
 
 from seamark._base.after_import import AfterImport
-from seamark._base.patching import before_call, patch
+from seamark._base.patching import before_call, patch, unpatched
 from seamark._base.user_code import codes_in
 from seamark.integrations.own_loops.rewriting import HOOKS
 
@@ -22,6 +23,7 @@ def install() -> None:
     """Patches numba and dill when the script imports them."""
     AfterImport("numba.core.bytecode", _patch_numba).install()
     AfterImport("dill._dill", _patch_dill).install()
+    AfterImport("dill.detect", _patch_search_for_globals).install()
 
 
 def _remove_hooks(function: object) -> None:
@@ -53,3 +55,23 @@ def _patch_dill() -> None:
             thing.__code__ = hooked
 
     patch(pickler, "save", save_without_hooks)
+
+
+def _patch_search_for_globals() -> None:
+    """dill pickles a function with the globals that it uses, and also collects those of the functions that it calls."""
+    detect, searched = sys.modules["dill.detect"], set[tuple[int, int]]()
+    search = detect.globalvars
+
+    def search_original(func: Any, *more: Any, **named: Any) -> Any:
+        if (original := unpatched(func)) is func:
+            return search(func, *more, **named)
+        # A recursive function finds its replacement under its own name.
+        if (key := (threading.get_ident(), id(original))) in searched:
+            return {}
+        searched.add(key)
+        try:
+            return search(original, *more, **named)
+        finally:
+            searched.remove(key)
+
+    patch(detect, "globalvars", search_original)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import errno
 import functools
@@ -43,6 +42,8 @@ DEEPEST = 24
 HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
 
+_patched: set[tuple[object, str]] = set()
+
 
 def install() -> None:
     """Installs the file hooks. Call it before the script starts, and again whenever the run is reopened."""
@@ -54,14 +55,12 @@ def install() -> None:
     if RUN.outputs.is_replaying:
         hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
     for module, name, hook in hooks:
-        if not isinstance(original := getattr(module, name), _Hook):
-            setattr(module, name, new := functools.update_wrapper(_Hook(hook, original), original))
+        if (module, name) not in _patched:
+            _patched.add((module, name))
+            patch(module, name, functools.partial(hook, original := getattr(module, name)))
             for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-                supported.update([new] * (original in supported))
-    builtins.open = io.open
-    for name, alias in (("tarfile", "bltn_open"), ("bz2", "_builtin_open")):
-        if name in sys.modules:
-            setattr(sys.modules[name], alias, io.open)
+                if original in supported:
+                    supported.add(getattr(module, name))
 
 
 def watch_saves(owner: Any, name: str, path_name: str) -> None:
@@ -101,16 +100,6 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
         return load(*arguments, **named)
 
     patch(owner, name, load_first_version)
-
-
-class _Hook(functools.partial[Any]):
-    """A replacement for a builtin function. Like a builtin, it is not bound as a method when stored in a class."""
-
-    def __get__(self, *_: object) -> Self:
-        return self
-
-    def __reduce__(self) -> str:
-        return self.__name__  # type: ignore[attr-defined, no-any-return]
 
 
 def _of_script(given: Any, *, follows: bool = True) -> str:

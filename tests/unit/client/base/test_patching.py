@@ -1,6 +1,16 @@
 """A patch looks like the original, and its undo leaves no trace."""
 
+import functools
+import importlib.util
 import inspect
+import os
+import pickle
+import sys
+import textwrap
+from pathlib import Path
+from types import ModuleType
+
+import pytest
 
 from seamark._base.patching import after_call, before_call, patch
 
@@ -33,3 +43,65 @@ def test_the_undo_restores_a_descriptor() -> None:
 
     patch(Owner, "same", lambda *_: None)()
     assert Owner().same(1) == 1
+
+
+@pytest.fixture
+def modules(monkeypatch: pytest.MonkeyPatch) -> list[ModuleType]:
+    """A library, an installed package that has imported its function, and a user's module that has renamed it."""
+    sources = {
+        "library": ("site-packages/", "def scale(x, by=2):\n    return x * by"),
+        "package": ("site-packages/", "from library import scale"),
+        "helpers": ("", "from library import scale as times"),
+    }
+    for name, (folder, source) in sources.items():
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        module.__file__ = f"/project/{folder}{name}.py"
+        exec(source, vars(module))
+    return [sys.modules[name] for name in sources]
+
+
+def test_aliases_are_patched_and_restored(modules: list[ModuleType]) -> None:
+    library, package, helpers = modules
+    original, calls = library.scale, []
+    undo = before_call(package, "scale", calls.append)
+    assert (library.scale(1), helpers.times(2), calls) == (2, 4, [1, 2])
+    assert pickle.loads(pickle.dumps(helpers.times)) is package.scale
+    undo()
+    assert library.scale is package.scale is helpers.times is original
+
+
+def test_a_lazy_module_stays_unloaded(
+    modules: list[ModuleType], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "lazy.py").write_text("raise RuntimeError('loaded')")
+    spec = importlib.util.spec_from_file_location("lazy", tmp_path / "lazy.py")
+    spec.loader = importlib.util.LazyLoader(spec.loader)
+    monkeypatch.setitem(sys.modules, "lazy", lazy := importlib.util.module_from_spec(spec))
+    spec.loader.exec_module(lazy)
+    before_call(modules[0], "scale", print)
+
+
+@pytest.mark.parametrize(("module", "name"), [(os, "getlogin"), (os, "utime"), (textwrap, "shorten")])
+def test_a_replacement_binds_and_pickles_like_the_original(module: ModuleType, name: str) -> None:
+    def looks() -> tuple[object, ...]:
+        function = getattr(module, name)
+        holder = type("Holder", (), {"function": function})()
+        return inspect.ismethod(holder.function), pickle.dumps(function), repr(function), function.__doc__
+
+    before, undo = looks(), patch(module, name, functools.partial(print))
+    try:
+        assert looks() == before
+    finally:
+        undo()
+
+
+class Child(Base):
+    pass
+
+
+def test_a_patch_of_an_inherited_method_pickles() -> None:
+    undo = before_call(Child, "double", print)
+    try:
+        assert pickle.loads(pickle.dumps(Child.double)) is Child.double
+    finally:
+        undo()

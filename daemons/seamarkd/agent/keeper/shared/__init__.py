@@ -10,6 +10,7 @@ was installed with this keeper. They may import only the standard library and, b
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
     own_descriptor  keeps the job's memory from programs that a worker starts
+    patching        replaces functions, for the other modules here
     source_files    logs the user's files that a worker runs
     system_calls    pidfds and files in memory
     torch_threads   waits for torch's threads at the end

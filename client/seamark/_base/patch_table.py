@@ -1,0 +1,237 @@
+"""The table of everything that Seamark patches or hooks in a training process.
+
+``scripts/patch-list.py`` writes docs/internals/patches.md from it. Tests compare it with the source and with a running
+job, so a patch without a row fails them.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class When(StrEnum):
+    """The processes in which a patch applies. A library is patched only after the script has imported it."""
+
+    WORKER = "Every worker"
+    STANDBY = "Preloading, standby and replacement processes"
+    AUTO = "`--auto-resume`"
+    RESUME = "`--auto-resume`, when resuming"
+    CHILD = "`--auto-resume`, in child processes"
+    SNAPSHOTS = "`--auto-resume` and `track`"
+    LOADER = "`--auto-resume` and `track`, in loader workers"
+    TRACK = "`track`"
+    CALLBACK = "Lightning's `SeamarkCallback`"
+    WRAPPER = "`Wrapper`"
+    VERIFY = "`seamark verify`"
+
+
+class Patch(NamedTuple):
+    """One row of the table.
+
+    Attributes:
+        targets: dotted names, separated by spaces. ``os.{stat,lstat}`` stands for two names, ``*`` is a wildcard, and
+            a final ``?`` marks a name that only some versions of the library have.
+        module: the file that installs the patch, relative to ``client/seamark`` or, after ``keeper/``, to the keeper.
+        when: the processes in which it applies.
+        purpose: what Seamark needs it for.
+    """
+
+    targets: str
+    module: str
+    when: When
+    purpose: str
+
+
+_C10D = "torch.distributed.distributed_c10d"
+_DATA = "torch.utils.data"
+_LIGHTNING = "lightning.pytorch"
+
+# fmt: off
+PERMANENT = (
+    Patch("importlib.machinery.SourceFileLoader.path_stats", "_base/source_files.py", When.WORKER,
+          "Detect ranks that run different versions of a file."),
+    Patch("os.{execv,execve}", "_base/own_descriptor.py", When.WORKER,
+          "Keep access to the snapshot memory across `exec`."),
+    Patch("pdb.Pdb.onecmd", "_base/debuggers.py", When.WORKER,
+          "Notice when you quit the debugger, so that the job is not restarted."),
+    Patch(f"{_C10D}.{{rendezvous,_shutdown_backend?}} torch.distributed.rendezvous._create_c10d_store",
+          "_torch/init_again.py", When.WORKER,
+          "Allow a second `init_process_group`, avoid a shutdown deadlock in torch 2.6, and reach the store sooner."),
+    Patch("importlib.machinery.SourceFileLoader.get_code runpy._get_code_from_file",
+          "integrations/own_loops/importing.py", When.AUTO, "Rewrite loops."),
+    Patch("numba.core.bytecode.get_code_object dill.Pickler.save dill.detect.globalvars",
+          "integrations/own_loops/original_code.py", When.AUTO,
+          "Show these libraries the original bytecode, for numba's compiler and the cache keys of `datasets.map`."),
+    Patch("signal.{signal,getsignal}", "_worker/script_handlers.py", When.AUTO,
+          "Observe the script's handlers, so that a stop flag set by one is not restored."),
+    Patch("multiprocessing.process.BaseProcess.{_bootstrap,run}", "integrations/own_loops/hooks.py", When.AUTO,
+          "Detect whether a child has finished training, or has met an outage."),
+    Patch("multiprocessing.spawn.prepare", "integrations/_core/launched_programs.py", When.CHILD,
+          "Seed a spawned process and connect it to the run."),
+    Patch("io.open os.{open,mkdir,symlink,remove,unlink,rmdir,rename,replace} shutil.rmtree",
+          "integrations/runs/file_hooks.py", When.AUTO,
+          "Record the run's files, and keep repeated setup code from deleting or overwriting its outputs."),
+    Patch("os.{stat,lstat,listdir,scandir}", "integrations/runs/file_hooks.py", When.RESUME,
+          "Hide the run's outputs from the setup code."),
+    Patch("torch.{save,load} safetensors.torch.{save_file,load_file}", "integrations/runs/file_hooks.py", When.AUTO,
+          "Protect checkpoints, request a snapshot after a save, and give repeated code the version it first loaded."),
+    Patch("torch.save", "tracking/tracked.py", When.TRACK, "Request a snapshot after the script's own checkpoint."),
+    Patch(f"torch.optim.Optimizer.__init__ torch.amp.GradScaler.step {_DATA}.DataLoader.__init__",
+          "integrations/own_loops/loop_hooks.py", When.AUTO,
+          "Find the optimizers and loaders, and count a step that is skipped after an overflow."),
+    Patch("torch.autograd._engine_run_backward", "_torch/hooks.py", When.AUTO,
+          "Find loops that update weights without an optimizer."),
+    Patch(f"{_C10D}._update_default_pg", "_torch/group.py", When.AUTO,
+          "Notice `init_process_group`, so that the ranks join the same run."),
+    Patch(f"{_DATA}.DataLoader.{{__iter__,_get_iterator}} {_DATA}.dataloader._MultiProcessingDataLoaderIter._get_data "
+          f"{_DATA}.dataloader._BaseDataLoaderIter.{{__next__,_next_index,_persistent_workers}}",
+          "_torch/data_loader.py", When.SNAPSHOTS, "Record and restore the data position and the workers' base seed."),
+    Patch(f"{_DATA}._utils.fetch.{{_MapDatasetFetcher.fetch,_IterableDatasetFetcher.fetch}} "
+          f"{_DATA}._utils.worker._IterableDatasetStopIteration", "_torch/data_loader.py", When.LOADER,
+          "Report each worker's state and the end of its stream."),
+    Patch("torch.distributed.ProcessGroup.{*all*,*reduce*,broadcast,*gather*,*scatter*,barrier} "
+          "torch.distributed.Work.wait torch.cuda.Stream.wait_event "
+          "torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced",
+          "_worker/compute_time.py", When.SNAPSHOTS, "Separate compute time from waiting, to find slow ranks."),
+    Patch("wandb.init mlflow.MlflowClient.{create_run,log_param,log_batch}", "integrations/runs/loggers.py", When.AUTO,
+          "Continue the original run in the experiment tracker."),
+    Patch("tensorboard.summary.writer.event_file_writer.EventFileWriter.{__init__,add_event,close}",
+          "integrations/runs/loggers.py", When.AUTO, "Truncate event files on resume, so each point appears once."),
+    Patch("optuna.trial.Trial.__init__", "integrations/runs/loggers.py", When.AUTO,
+          "Add the trial's parameters to the run's fingerprint."),
+    Patch("transformers.Trainer.train", "integrations/_transformers/loop.py", When.AUTO, "Attach to the trainer."),
+    Patch(f"{_LIGHTNING}.Trainer._run pytorch_lightning.Trainer._run", "integrations/_lightning/loop.py", When.AUTO,
+          "Attach to the trainer."),
+    Patch("torchtitan.trainer.Trainer.train", "integrations/_torchtitan/loop.py", When.AUTO, "Attach to the trainer."),
+    Patch("torch.distributed.TCPStore.__init__", "inprocess/script_stores.py", When.WRAPPER,
+          "Connect the script's own store to the job's store."),
+    Patch("torch.autograd.backward torch.save torch.optim.Optimizer.load_state_dict", "verifying/probe.py", When.VERIFY,
+          "Inject failures, and protect the script's files."),
+    Patch("torch.nn.Module.{__init__,__setstate__} torch.optim.lr_scheduler.{StepLR.__init__,MultiStepLR.__init__,"
+          "SequentialLR.__init__,ReduceLROnPlateau.__init__}", "verifying/objects.py", When.VERIFY,
+          "Find the modules and schedulers to compare."),
+    Patch("deepspeed.DeepSpeedEngine._take_model_step", "integrations/_deepspeed/deepspeed_engine.py", When.VERIFY,
+          "Count each update of the engine as one step."),
+)
+"""The functions and methods that stay replaced until the process ends."""
+
+TEMPORARY = (
+    Patch("importlib._bootstrap._load_unlocked", "keeper/imports/import_log.py", When.WORKER,
+          "Record the script's imports for standby processes."),
+    Patch("builtins.__import__ torch._C._cuda_init?", "keeper/standby/import_ahead.py", When.STANDBY,
+          "Check the imports that were done in advance, and keep them from initializing CUDA."),
+    Patch("os.environ.__class__", "keeper/imports/preload.py", When.STANDBY,
+          "Record which modules read which environment variables on import."),
+    Patch("runpy._run_module_as_main sys.path_hooks", "integrations/_core/launched_programs.py", When.CHILD,
+          "Rewrite a child's main script. Both are restored before it runs."),
+    Patch("transformers.Trainer.{_run_epoch,_save_checkpoint} transformers.trainer.speed_metrics",
+          "integrations/_transformers/loop.py", When.AUTO,
+          "Take and restore snapshots, check the state before a checkpoint, and correct the speed metrics."),
+    Patch("transformers.Trainer.{get_resumed_dataloader?,_load_rng_state} transformers.trainer.skip_first_batches "
+          "transformers.TrainingArguments.{eval_on_start,ignore_data_skip} "
+          "transformers.trainer_callback.CallbackHandler.on_epoch_begin", "integrations/_transformers/loop.py",
+          When.RESUME, "Keep the trainer from repeating or undoing what Seamark restores."),
+    Patch(f"{_LIGHTNING}.Trainer.save_checkpoint {_LIGHTNING}.loops._TrainingEpochLoop.advance "
+          f"{_LIGHTNING}.loops._FitLoop.{{on_run_start,on_advance_start,on_run_end}} "
+          f"{_LIGHTNING}.strategies.Strategy.{{setup_environment,validation_step,save_checkpoint}}",
+          "integrations/_lightning/snapshots.py", When.AUTO,
+          "Take and restore snapshots, and follow validation and checkpoints."),
+    Patch(f"{_LIGHTNING}.callbacks.Checkpoint.on_exception", "integrations/_lightning/snapshots.py", When.AUTO,
+          "Avoid saving a state that Seamark has rejected."),
+    Patch(f"torch.optim.Optimizer.add_param_group {_LIGHTNING}.Trainer.num_sanity_val_steps",
+          "integrations/_lightning/snapshots.py", When.RESUME,
+          "Avoid adding parameter groups twice, and skip the sanity check with FSDP."),
+    Patch(f"{_LIGHTNING}.trainer.connectors.{{signal_connector._SignalConnector.register_signal_handlers,"
+          "checkpoint_connector._CheckpointConnector._restore_modules_and_callbacks}",
+          "integrations/_lightning/loop.py", When.AUTO,
+          "Remove Lightning's SIGTERM handler, and choose the checkpoint to load."),
+    Patch(f"{_LIGHTNING}.loops._TrainingEpochLoop.{{advance,max_steps}} "
+          f"{_LIGHTNING}.loops.progress._ProcessedTracker.{{processed,completed}} "
+          f"{_LIGHTNING}.loggers.csv_logs.ExperimentWriter._check_log_dir_exists", "integrations/_lightning/loop.py",
+          When.RESUME, "Reenter the saved epoch, and keep the rows of the CSV log."),
+    Patch(f"{_LIGHTNING}.utilities.CombinedLoader.__iter__ "
+          f"{_LIGHTNING}.loops.{{_FitLoop.setup_data,_EvaluationLoop.setup_data}}", "integrations/_lightning/data.py",
+          When.AUTO, "Restore the sample order and skip completed batches."),
+    Patch(f"{_LIGHTNING}.loggers.csv_logs.ExperimentWriter.save {_LIGHTNING}.callbacks.ModelCheckpoint.file_exists "
+          f"{_LIGHTNING}.cli.SaveConfigCallback.overwrite", "integrations/_lightning/files.py", When.AUTO,
+          "Write the same files as an uninterrupted run."),
+    Patch(f"{_LIGHTNING}.loops.{{_FitLoop.run,_TrainingEpochLoop.on_advance_end}} "
+          f"{_LIGHTNING}.strategies.Strategy.save_checkpoint", "integrations/lightning.py", When.CALLBACK,
+          "Report progress, and keep a long save from counting as a hang."),
+    Patch("torchtitan.trainer.Trainer.{train_step,should_continue_training}", "integrations/_torchtitan/loop.py",
+          When.AUTO, "Take and restore snapshots. The checkpointer's `save` and `load`, the engine's `load_checkpoint` "
+          "and `optim_step`, and the validator's `validate` are wrapped too."),
+    Patch("datasets.IterableDataset.load_state_dict", "integrations/_torchtitan/loop.py", When.RESUME,
+          "With torchtitan, keep a restored stream's position through a second failure."),
+    Patch(f"{_C10D}._new_process_group_helper torch.distributed.rendezvous._rendezvous_handlers",
+          "_torch/rendezvous.py", When.WRAPPER, "Give each restart its own store."),
+    Patch(f"{_C10D}._new_process_group_helper torch.distributed.ProcessGroup.split_group?", "_torch/gloo_sockets.py",
+          When.WRAPPER, "Record the process groups, so that they can be aborted."),
+    Patch("torch._C._distributed_c10d.{Backend.eager_connect_single_device,ProcessGroupNCCL2.__init__?,"
+          "ProcessGroupNCCLLazy.__init__?}", "_torch/communicators.py", When.WRAPPER,
+          "Make the creation of NCCL communicators interruptible."),
+)
+"""The attributes that are replaced for a part of the run. A trainer's are mostly replaced on its objects."""
+
+REGISTERED = (
+    Patch("sys.meta_path", "_base/after_import.py", When.WORKER, "Patch each library right after it is imported."),
+    Patch("sys.meta_path sys.path", "_base/code_copy.py", When.WORKER,
+          "Import Seamark from a per-job copy, so that an upgrade does not affect running jobs."),
+    Patch("sys.modules sys.meta_path", "keeper/imports/first_import.py", When.WORKER,
+          "Hide the preloaded torch until the script imports it, and then apply the script's environment variables."),
+    Patch("gc.freeze", "keeper/imports/preload.py", When.WORKER, "Keep preloaded memory shared with the fork server."),
+    Patch("sys.{argv,orig_argv,excepthook}", "keeper/children/worker.py", When.WORKER,
+          "Run the script as if Python had started it directly, and hide the launcher's frames in tracebacks."),
+    Patch("sys.stderr", "keeper/children/stderr_copy.py", When.WORKER,
+          "Wrap the buffer's `write`, to distinguish stderr from stdout in the log."),
+    Patch("multiprocessing.process.BaseProcess.authkey", "keeper/children/child_process.py", When.WORKER,
+          "Give each forked worker its own key, and its own seeds for numpy and torch."),
+    Patch("random.seed", "integrations/_core/seeding.py", When.AUTO,
+          "Give each rank the same seed after a restart, also in numpy and torch. The script's own seed overrides it."),
+    Patch("os.environ", "integrations/own_loops/hooks.py", When.AUTO,
+          "Add a `sitecustomize` module to `PYTHONPATH`, which hooks child interpreters. An existing one runs first."),
+    Patch("os.environ", "integrations/_core/launched_programs.py", When.CHILD,
+          "Unset `OMP_NUM_THREADS` if Seamark chose the value, so that the launcher can choose its own."),
+    Patch("sys.excepthook", "integrations/own_loops/tracebacks.py", When.AUTO, "Hide Seamark's frames in tracebacks."),
+    Patch("sys.excepthook", "_worker/unwrapped_loops.py", When.SNAPSHOTS,
+          "Hold back a communication error that another rank's failure has caused."),
+    Patch("logging.Logger.propagate", "integrations/auto_resume.py", When.AUTO,
+          "Keep the messages of the `seamark` logger out of the script's logs."),
+    Patch("atexit.register", "integrations/auto_resume.py", When.AUTO,
+          "Report if no loop was found. Other handlers wait for background work and remove a finished run's state."),
+    Patch("os.register_at_fork", "_worker/progress.py", When.SNAPSHOTS,
+          "Keep forked children, such as loader workers, from acting as the rank."),
+    Patch("signal.SIGTERM", "_worker/preemption.py", When.SNAPSHOTS, "Save before exiting on preemption."),
+    Patch("faulthandler.{enable,register}", "_worker/hangs/stacks.py", When.SNAPSHOTS,
+          "Dump Python stacks after a crash, and on `SIGRTMIN+8` after a hang."),
+    Patch("signal.SIGRTMIN", "_worker/interrupt.py", When.WRAPPER, "Interrupt the wrapped function with `SIGRTMIN+7`."),
+    Patch("os.{supports_dir_fd,supports_fd,supports_follow_symlinks}", "integrations/runs/file_hooks.py", When.AUTO,
+          "Add the patched functions, so that feature checks give the same answers."),
+    Patch("io.FileIO.write", "integrations/runs/logs.py", When.AUTO,
+          "Track the data appended to each open log, so that repeated steps and headers appear once."),
+    Patch("sys.addaudithook", "verifying/guard.py", When.VERIFY, "Keep the runs from changing the script's files."),
+    Patch("torch.optim.optimizer.register_optimizer_step_pre_hook", "integrations/own_loops/loop_hooks.py", When.AUTO,
+          "Find the training loop."),
+    Patch("torch.optim.optimizer.register_optimizer_step_pre_hook torch.serialization.register_package",
+          "_worker/progress_signs.py", When.SNAPSHOTS, "Report updates and calls of `torch.save` as progress."),
+    Patch("torch.optim.Optimizer.{register_step_pre_hook,step}", "_torch/hooks.py", When.SNAPSHOTS,
+          "Wait for a snapshot before the weights change, skip bad steps, and give a rebuilt optimizer its wrappers."),
+    Patch("torch.optim.Optimizer.register_step_post_hook", "_state/training_state.py", When.SNAPSHOTS,
+          "Count each optimizer's updates."),
+    Patch("torch.Tensor.register_post_accumulate_grad_hook", "_engine/bad_steps/guard.py", When.SNAPSHOTS,
+          "Find which rank produced a NaN, before DDP reduces the gradients."),
+    Patch("torch.Tensor.register_post_accumulate_grad_hook", "_state/megatron.py", When.SNAPSHOTS,
+          "With Megatron-Core, detect accumulated gradients that have not been applied yet."),
+    Patch("torch.optim.Optimizer.register_step_post_hook", "integrations/_deepspeed/deepspeed_engine.py", When.AUTO,
+          "Track the powers of the betas that `DeepSpeedCPUAdam` accumulates in C++."),
+    Patch("torch.nn.modules.module.register_module_module_registration_hook "
+          "torch.nn.parallel.DistributedDataParallel._has_rebuilt_buckets", "_torch/ddp.py", When.SNAPSHOTS,
+          "Find DDP wrappers and build their final buckets early, so that a restart reduces in the same order."),
+    Patch("torch.nn.modules.module.register_module_forward_pre_hook", "_torch/work_counts.py", When.SNAPSHOTS,
+          "Tell an evaluation from a hang, only after a while without progress."),
+    Patch("tqdm.tqdm.iterable", "integrations/own_loops/level.py", When.RESUME,
+          "Keep the original start of a `range` in a progress bar if the restarted script finds its own checkpoint."),
+)
+"""The hooks that are registered through a library's own interface, and the settings that are changed."""
+# fmt: on
