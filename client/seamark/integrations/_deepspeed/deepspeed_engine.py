@@ -1,4 +1,4 @@
-"""The state of a DeepSpeed engine with ZeRO 1, 2 or 3. Only this module uses DeepSpeed's private names.
+"""The state of a DeepSpeed engine with ZeRO 1, 2 or 3.
 
 Each rank keeps its own partitions of the weights, of their master copies and of the optimizer's state, so a snapshot
 needs no collective. Only the same number of ranks can continue from it.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import weakref
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -77,15 +78,17 @@ def state_of(
     Raises:
         Unsupported: see `why_not`.
     """
+    if not engine.zero_optimization_stage():
+        raise Unsupported("it uses DeepSpeed without ZeRO: set its stage to 1, 2 or 3")
     refuse(why_not(engine))
-    partitions = _Partitions(engine, set(map(id, frozen)))
-    own_frozen = [part for part in map(_without_padding, frozen) if part.numel()]
+    partitions = Partitions(engine, set(map(id, frozen)))
+    own_frozen = [part for part in map(without_padding, frozen) if part.numel()]
     objects = {
         "model": engine.module,
         "optimizer": partitions,
         "schedule": engine.lr_scheduler or schedule,
         "scaler": getattr(engine.optimizer, "torch_autocast_gradscaler", None),
-        "engine": _counters(engine),
+        "engine": counters_of(engine),
     }
     left_out = set(map(id, (*engine.module.parameters(), *frozen)))
     for name, thing in AttributeState(holders, objects.values()).objects.items():
@@ -101,18 +104,16 @@ def why_not(engine: Any) -> str:
     zero, kind = engine.optimizer, type(engine.optimizer).__name__
     if release_in(_version()) < OLDEST:
         return f"it needs DeepSpeed {OLDEST[0]}.{OLDEST[1]} or newer, and this is {_version()}"
-    if not engine.zero_optimization_stage():
-        return "it uses DeepSpeed without ZeRO: set its stage to 1, 2 or 3"
-    if kind not in NAMES:
+    if engine.zero_optimization_stage() and kind not in NAMES:
         return f"Seamark can't save the state of DeepSpeed's {kind}"
     if missing := missing_name(engine, _needed(engine)):
         return f"Seamark does not support DeepSpeed {_version()}, whose engine has no {missing}"
-    inner = type(zero.optimizer).__name__
+    inner = type(engine.basic_optimizer).__name__
     offloads = [offload for offload in (engine.zero_offload_optimizer(), engine.zero_offload_param()) if offload]
     reasons = {
         "DeepSpeed offloads to NVMe: offload to the cpu": any(offload.device == "nvme" for offload in offloads),
         "DeepSpeed offloads a part of the optimizer: set its ratio to 1": hasattr(zero, "backup_optimizer"),
-        "DeepSpeed keeps a part of Muon's state outside of the optimizer": "Muon" in inner,
+        "DeepSpeed keeps a part of Muon's state outside of the optimizer": "Muon" in inner and kind in NAMES,
         "on CPUs, DeepSpeed's FusedAdam hides a part of its state: set torch_adam to true": inner == "FusedAdam"
         and engine.device.type == "cpu",
         "DeepSpeed's data_efficiency has a state of its own": engine.data_efficiency_enabled(),
@@ -123,7 +124,10 @@ def why_not(engine: Any) -> str:
 def _needed(engine: Any) -> Iterator[str]:
     """Yields the engine attributes to check up front. Their absence would otherwise show only on resume, or never."""
     zero = engine.optimizer
-    yield from (*COUNTERS["engine"], *(f"optimizer.{name}" for name in NAMES[type(zero).__name__]))
+    yield from ("basic_optimizer", *COUNTERS["engine"])
+    if not engine.zero_optimization_stage():
+        return
+    yield from (f"optimizer.{name}" for name in NAMES[type(zero).__name__])
     if engine.zero_optimization_stage() < 3:
         yield "optimizer._hp_optimizer_states_linked"
     if getattr(zero, "dynamic_loss_scale", False):
@@ -137,7 +141,7 @@ def name_of(engine: Any) -> str:
 
 def untested(engine: Any) -> dict[str, bool]:
     """Maps each untested DeepSpeed feature to whether ``engine`` uses it."""
-    zero, inner = engine.config.get("zero_optimization", {}), type(getattr(engine.optimizer, "optimizer", None))
+    zero, inner = engine.config.get("zero_optimization", {}), type(engine.basic_optimizer)
     is_quantized = any(value for key, value in zero.items() if key.startswith("zero_quantized"))
     return {
         "this version of DeepSpeed": release_in(_version()) > NEWEST,
@@ -182,7 +186,7 @@ class ZeRO(NamedTuple):
     """The name suffixes of values that are not compared, because the user is warned that a failure changes them."""
 
 
-class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
+class Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
     """A proxy for a DeepSpeed engine's optimizer that saves this rank's shard of all non-frozen weights.
 
     Its groups have no parameters, because DeepSpeed manages their gradients. Each tensor is looked up when it is
@@ -198,8 +202,8 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
         # They are looked up now, so that a release without them is refused at the start.
         self._release = zero.checkpoint_event_prologue if self._is_stage_3 else lambda: None
         self._gather = zero.checkpoint_event_epilogue if self._is_stage_3 else zero.update_lp_params
-        self._powers = _PowersOfBetas(inner) if _is_cpu_adam(type(inner)) else None
-        trained = {id(weight) for group in _lists(zero, "weights") for weight in group}
+        self._powers = powers_of(inner)
+        trained = {id(weight) for weight in trained_weights(engine)}
         named = {name: weight for name, weight in engine.module.named_parameters() if id(weight) not in frozen}
         self._untrained = [weight for weight in named.values() if id(weight) not in trained]
         places = [
@@ -245,19 +249,29 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores this rank's weight shards, master weights and optimizer state. All ranks must call it."""
-        for name, now in self._division.items():
-            if (before := state["division"][name]) != now:
-                raise ValueError(f"DeepSpeed's {name} was {before}, and is {now} now")
-        self._release()
-        masters = [master.detach() for master in self._masters()]
-        _fill(self._weights(), state["weights"])
-        # ZeRO 1 and 2 gather the weights from their master copies, but a script may have changed only the weights.
-        _fill(masters, state["weights"][: len(masters)])
-        self._gather()
-        _fill(masters, state["masters"])
+        if difference := self.difference(state):
+            raise ValueError(difference)
+        self.load_weights(state)
         self._load_inner(state["inner"], state["on a GPU"])
         if self._powers:
             self._powers.repeat(*state["powers"])
+
+    def difference(self, state: Mapping[str, Any]) -> str:
+        """Says how the partitions in ``state`` differ from the engine's; empty if they fit."""
+        for name, now in self._division.items():
+            if (before := state["division"][name]) != now:
+                return f"DeepSpeed's {name} was {before}, and is {now} now"
+        return ""
+
+    def load_weights(self, state: Mapping[str, Any]) -> None:
+        """Restores only this rank's weight shards and master weights. All ranks must call it."""
+        self._release()
+        masters = [master.detach() for master in self._masters()]
+        fill(self._weights(), state["weights"])
+        # ZeRO 1 and 2 gather the weights from their master copies, but a script may have changed only the weights.
+        fill(masters, state["weights"][: len(masters)])
+        self._gather()
+        fill(masters, state["masters"])
 
     def _load_inner(self, saved: Mapping[str, Any], paths: list[str]) -> None:
         for master in self._masters():
@@ -283,7 +297,7 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
         return [weight.detach() for weight in (*own, *map(_own, self._untrained))]
 
 
-class _PowersOfBetas:
+class PowersOfBetas:
     """Tracks and restores the powers of the betas that DeepSpeedCPUAdam accumulates step by step in C++.
 
     A restarted process would compute them with pow(), which is not bitwise identical.
@@ -312,7 +326,26 @@ class _PowersOfBetas:
                 self.course = list(group["betas"]), first if goes_on else step, step
 
 
-def _counters(engine: Any) -> Value:
+_POWERS: weakref.WeakKeyDictionary[Any, PowersOfBetas] = weakref.WeakKeyDictionary()
+
+
+def powers_of(optimizer: Any) -> PowersOfBetas | None:
+    """Returns the `PowersOfBetas` of a DeepSpeedCPUAdam, tracked from the first call on; None for other optimizers."""
+    if not _is_cpu_adam(type(optimizer)):
+        return None
+    if optimizer not in _POWERS:
+        _POWERS[optimizer] = PowersOfBetas(optimizer)
+    return _POWERS[optimizer]
+
+
+def trained_weights(engine: Any) -> list[torch.Tensor]:
+    """Returns the parameters that the engine's ZeRO optimizer updates."""
+    return [weight for group in _lists(engine.optimizer, "weights") for weight in group]
+
+
+def counters_of(engine: Any) -> Value:
+    """Returns the `COUNTERS` of ``engine`` as an object with a ``state_dict``."""
+
     def present() -> Iterator[tuple[str, Any, str]]:
         scaler = getattr(engine.optimizer, "loss_scaler", None)
         owners = {"engine": engine, "optimizer": engine.optimizer, "scaler": scaler, "schedule": engine.lr_scheduler}
@@ -335,7 +368,7 @@ def _own(weight: Any) -> torch.Tensor:
     return getattr(weight, "ds_tensor", weight)
 
 
-def _without_padding(weight: Any) -> torch.Tensor:
+def without_padding(weight: Any) -> torch.Tensor:
     """Returns this rank's shard of ``weight`` without its padding, which may differ between processes."""
     if not hasattr(weight, "ds_tensor"):
         return weight
@@ -343,7 +376,8 @@ def _without_padding(weight: Any) -> torch.Tensor:
     return weight.ds_tensor[: max(0, weight.ds_numel - begin)]
 
 
-def _fill(tensors: list[torch.Tensor], values: list[torch.Tensor]) -> None:
+def fill(tensors: list[torch.Tensor], values: list[torch.Tensor]) -> None:
+    """Copies each value into its tensor."""
     for tensor, value in zip(tensors, values, strict=True):
         tensor.copy_(value)
 

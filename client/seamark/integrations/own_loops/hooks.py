@@ -17,6 +17,7 @@ from seamark._base.environment import COMMAND, STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import patch
 from seamark._base.user_code import SEAMARK
 from seamark._worker import launched, script_handlers
+from seamark._worker.hook_errors import contained
 from seamark._worker.outage_report import report_if_outage
 from seamark.integrations._core.seeding import adopt_seed
 from seamark.integrations.own_loops import importing, loop_hooks
@@ -32,6 +33,8 @@ def install() -> None:
     AfterImport("torch", loop_hooks.watch_torch).install()
     AfterImport("multiprocessing.process", _watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
+    # DeepSpeed may be preloaded while torch is still hidden.
+    AfterImport("deepspeed", AfterImport("torch", _watch_deepspeed).install).install()
     loggers.install()
     script_handlers.install()
 
@@ -98,6 +101,18 @@ def _watch_processes() -> None:
 
     patch(module.BaseProcess, name, run_and_remove_state)
     patch(module.BaseProcess, "run", run_and_report_outage)
+
+
+def _watch_deepspeed() -> None:
+    from seamark.integrations._deepspeed.custom_loop import watch_engines
+
+    def report_skipped_update(optimizer: Any) -> None:
+        if loop_hooks._is_script():
+            with contained():
+                loop_hooks.tracker().before_update(optimizer)
+
+    with contained():
+        watch_engines(report_skipped_update)
 
 
 def _watch_safetensors() -> None:

@@ -20,11 +20,10 @@ from seamark._state.variables.variables import Variables
 from seamark._torch.modules import all_buffers
 from seamark._worker import script_handlers
 from seamark.integrations._core.attaching import Unsupported
+from seamark.integrations._deepspeed import custom_loop as deepspeed
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.runs.run import RUN
 from seamark.integrations.runs.trainings import describe
-
-UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed without a Trainer"}
 
 
 class Start:
@@ -39,12 +38,14 @@ class Start:
 
     def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
         self.scopes = Scopes()
-        self.baseline = Baseline(self.scopes, {}, lambda _: False)
+        self.baseline = Baseline(self.scopes, {}, deepspeed.internals())
         self._earlier = set(map(id, optimizers))
         models = self._models()
         self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
         self.frozen = sample_frozen(models.values()) if is_first and not self._is_lazy else {}
+        self._engines = deepspeed.Engines(self._named(nn.Module))
+        self.objects = self._engines.unwrapped(self.objects)
         self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
         is_compared = RUN.record.rank == 0
         self.built = (
@@ -56,13 +57,15 @@ class Start:
 
     def has_weights_of(self, optimizer: Any) -> bool:
         """Whether ``optimizer`` updates any parameter that existed when the loop started."""
+        if (engine := deepspeed.engine_of(optimizer)) is not None:
+            return self.baseline.node_of(engine) is not None
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
     def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
         """Builds the run's tracked state. Raises `Unsupported` if the run cannot be snapshotted."""
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
-        for kind in kinds & UNKNOWN_MODULES.keys():
-            raise Unsupported(f"it uses {UNKNOWN_MODULES[kind]}")
+        if "FullyShardedDataParallel" in kinds:
+            raise Unsupported("it uses FSDP1")
         if problem := megatron.unknown(self._named(nn.Module).values()):
             raise Unsupported(problem)
         if self._is_lazy:
@@ -70,7 +73,7 @@ class Start:
         models = [thing for thing in self.objects.values() if isinstance(thing, nn.Module)]
         added = {id(weight) for model in models for weight in model.parameters() if not self.baseline.node_of(weight)}
         try:
-            state = TrackedState(self.objects, position, added)
+            state = self._engines.state(self.objects, position, added) or TrackedState(self.objects, position, added)
             problem = unsavable(state.packed())
         except TypeError as error:
             problem = str(error)
