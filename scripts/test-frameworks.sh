@@ -47,6 +47,7 @@ for name; do
         install deepspeed==0.20.3 ninja peft
         python -m pytest tests/integration/frameworks/test_auto_resume_deepspeed.py
         python -m pytest --long tests/integration/frameworks/test_auto_resume_deepspeed.py
+        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py
         python -m pytest tests/integration/*/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
         python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
         on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from support.around_deepspeed import check_failures
 from support.proofs import size
 from support.unchanged_scripts import train_plainly
 from support.with_deepspeed import FRAMEWORK, SCRIPT, check_engines, check_kills, needs_deepspeed, skipped_steps
@@ -25,3 +26,11 @@ def test_faults_change_no_step_and_no_log(home: Path, monkeypatch: pytest.Monkey
     plain = train_plainly(home / "plain", [SCRIPT, *kind.split()])
     assert (skipped_steps(plain) > 2) == ("fp16" in kind)
     check_kills(home, kind, plain, "--preload", FRAMEWORK)
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", size([], ["zero0 fp16", "zero3 fp16"]))
+def test_failures_change_nothing_in_a_custom_loop_with_skipped_steps(home: Path, kind: str) -> None:
+    *_, (*_, skipped), _ = check_failures(home, kind, "numpy,torch,torch._dynamo")[0]["history"]
+    assert skipped > 2

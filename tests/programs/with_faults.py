@@ -3,8 +3,9 @@
     with_faults.py OUT MOMENT:STEPS,... SCRIPT ARGUMENTS
     with_faults.py OUT backward:3,update:5,evaluation:6,save:9 -m MODULE ARGUMENTS
 
-Each fault comes once, at the first such moment after so many steps. ``term`` sends SIGTERM to the launcher, and at
-``pause`` the rank waits for a signal. The hooks are torch's, so they work for any framework.
+Each fault comes once, at the first such moment after so many steps. ``term`` sends SIGTERM to the launcher,
+``error`` raises an exception, and at ``pause`` the rank waits for a signal. The hooks are torch's, so they work for any
+framework.
 """
 
 from __future__ import annotations
@@ -67,6 +68,8 @@ def reach(moment, before=lambda: None):
             before()
             with open(done, "a", opener=os.open) as file:
                 file.write(str(time.monotonic()))
+            if moment == "error":
+                raise ValueError("a planned error")
             if moment not in ("term", "pause"):
                 os.kill(PID, signal.SIGKILL)
             if moment == "term":
@@ -88,6 +91,7 @@ def preempt():
 
 def backward(*arguments, plain=torch.autograd.backward, **named):
     reach("backward")
+    reach("error")
     reach("term")
     reach("pause")
     return plain(*arguments, **named)

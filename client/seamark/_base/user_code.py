@@ -14,10 +14,10 @@ from seamark._base.source_files import STANDARD_LIBRARY
 
 SEAMARK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_THE_USERS = (STANDARD_LIBRARY, SEAMARK + os.sep, SEAMARK + "d" + os.sep, "<")
-LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*",)
+LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*", "deepspeed/runtime/*")
 """Path patterns treated as library code although they are not installed.
 
-Megatron-LM runs from a checkout, and following the loops in its layers and optimizers would take minutes.
+Megatron-LM runs from a checkout, and DeepSpeed often does. Following the loops in their optimizers would take minutes.
 """
 
 

@@ -1,4 +1,4 @@
-"""``around_deepspeed.py zeroN [OPTION...]``: a custom loop around ``deepspeed.initialize`` that knows nothing of Seamark.
+"""``around_deepspeed.py zeroN [OPTION...]``: a custom loop around ``deepspeed.initialize``, unaware of Seamark.
 
 The options are the keys of SETTINGS, and the words that the script looks for in OPTIONS.
 """
@@ -57,10 +57,19 @@ deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
 torch.manual_seed(0)
 rows, model = torch.randn(14 * dist.get_world_size(), 5), make_model()
 groups = [{"params": list(model[1].parameters())}, {"params": list(model[4].parameters()), "weight_decay": 0.0}]
+if "pipeline" in OPTIONS:
+    model = deepspeed.PipelineModule(list(model), num_stages=1, loss_fn=nn.MSELoss())
+    engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(groups), config=config)
+    for _ in range(3):
+        engine.train_batch(zip(rows.split(2), rows[:, :1].split(2), strict=True))
+    sys.exit()
 loader = DataLoader(rows, 2, sampler=(sampler := DistributedSampler(rows)))
 if "configured" in OPTIONS:
     engine, optimizer, loader, scheduler = deepspeed.initialize(
-        model=model, model_parameters=groups, training_data=torch.utils.data.Subset(rows, range(len(rows))), config=config
+        model=model,
+        model_parameters=groups,
+        training_data=torch.utils.data.Subset(rows, range(len(rows))),
+        config=config,
     )
     sampler = loader.data_sampler
 else:
@@ -103,8 +112,13 @@ def update_average():
 for epoch in range(4):
     sampler.set_epoch(epoch)
     engine.train()
-    for _, batch in enumerate(loader):
-        train_on(batch)
+    if "next" in OPTIONS:
+        batches = iter(loader)
+        for _ in range(len(loader)):
+            train_on(next(batches))
+    else:
+        for _, batch in enumerate(loader):
+            train_on(batch)
     if "two-loops" in OPTIONS:
         for batch in rows[:12].split(2):
             train_on(batch)

@@ -172,6 +172,11 @@ def is_environment(kind: type) -> bool:
     return has_methods and not issubclass(kind, TRAINING_CLASSES)
 
 
+def restarts_at_iter(thing: object) -> bool:
+    """Whether ``thing`` is its own iterator, but begins a new pass at each ``iter()``, like DeepSpeed's loader."""
+    return "deepspeed.runtime.dataloader.DeepSpeedDataLoader" in _names_of_bases(type(thing))
+
+
 def is_compiled(thing: Any) -> bool:
     """Whether an object of a library keeps its state in compiled code, or points to such a state."""
     kind = type(thing)

@@ -334,6 +334,7 @@ class Variables:
             for variables in self.baseline.variables().values()
             for name, thing in variables.items()
             if self.baseline.node_of(thing) and id(thing) not in known and kinds.kind_of(thing) is Kind.ITERATOR
+            if not kinds.restarts_at_iter(thing)
             if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
         ]
         for name in set(names) - self._named:

@@ -15,7 +15,7 @@ from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.passes import Passes, taking_passes
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
-from seamark._state.variables.kinds import SCALARS, Kind, kind_of
+from seamark._state.variables.kinds import SCALARS, Kind, kind_of, restarts_at_iter
 from seamark._torch.group import own_rank
 from seamark._worker.step_hooks import STEP_HOOKS
 
@@ -46,11 +46,14 @@ class _Items(Epoch[Any]):
 
 
 class _Followed:
-    """A tracked iterator and its position. ``source`` is the iterable that it was created from, or None."""
+    """A tracked iterator and its position. ``source`` is the iterable that it was created from, or None.
 
-    def __init__(self, source: Any, followed: dict[int, _Followed]) -> None:
-        self.source, self._followed = source, followed
-        self.items = _Items(self, 0, own_rank(), "next()")
+    ``restarts`` is for a pass that begins with ``iter()`` of the iterator itself. Its position has the epoch 1.
+    """
+
+    def __init__(self, source: Any, followed: dict[int, _Followed], *, restarts: bool = False) -> None:
+        self.source, self._followed, self._restarts = source, followed, restarts
+        self.items = _Items(self, int(restarts), own_rank(), "next()")
         self.iterator: _Weak | None = None
         self.held: Any = None
         """A strong reference to the iterator, kept until it is handed to the script."""
@@ -67,6 +70,8 @@ class _Followed:
     def __iter__(self) -> Iterator[Any]:
         if self.source is not None:
             self.take_on(iter(self.source))
+        elif self._restarts:
+            iter(self.value)
         assert self.iterator is not None
         return self.iterator
 
@@ -98,6 +103,9 @@ class ScriptIterators:
         # What an iterable does to give a batch is a part of that iterable's position.
         if taking_passes() is not None or type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
+        if function is builtins.iter and not others and restarts_at_iter(first):
+            self._follow(first, restarts=True).items.iterator()
+            return first
         if function is builtins.iter and not others and not isinstance(first, Iterator):
             made = _Followed(first, self._followed)
             made.items.iterator()
@@ -126,8 +134,8 @@ class ScriptIterators:
         followed.items.count(followed.items.taken + 1)
         return item
 
-    def _follow(self, iterator: Any) -> _Followed:
-        followed = _Followed(None, self._followed)
+    def _follow(self, iterator: Any, *, restarts: bool = False) -> _Followed:
+        followed = _Followed(None, self._followed, restarts=restarts)
         followed.take_on(iterator)
         followed.held = None
         return followed
@@ -151,15 +159,16 @@ class ScriptIterators:
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """Returns an iterator fast-forwarded to ``position``, or ``MISSING`` if there is none. See ``Iterators``."""
-        followed = self._followed.get(id(present))
+        followed, saved = self._followed.get(id(present)), Position(*position)
         if source is MISSING or source is None:
             source = followed.source if followed else None
         if source is not None:
             followed = _Followed(source, self._followed)
         elif present is MISSING or not isinstance(present, Iterator):
             return MISSING
+        elif restarts_at_iter(present) and saved.epoch:
+            followed = self._follow(present, restarts=True)
         followed = followed or self._follow(present)
-        saved = Position(*position)
         followed.items.go_before_last(saved, bool)
         followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()

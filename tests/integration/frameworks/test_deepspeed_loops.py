@@ -1,0 +1,43 @@
+"""A custom loop around ``deepspeed.initialize`` has the bits of torchrun with ``--auto-resume``.
+
+This runs only where DeepSpeed is installed. fp16 is in tests/gpu/test_deepspeed_on_gpus.py.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from support.around_deepspeed import SCRIPT, check_failures
+from support.unchanged_scripts import train_with_faults
+from support.with_deepspeed import needs_deepspeed
+
+pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(900), needs_deepspeed]
+
+PRELOAD = "numpy,torch,torch._dynamo,torch.utils.cpp_extension,deepspeed,deepspeed.runtime.zero.stage3"
+
+
+@pytest.mark.parametrize(
+    ("kind", "ranks"),
+    [
+        ("zero0 bf16 next configured", 1),
+        ("zero1 accelerate", 2),
+        ("zero2 configured two-loops", 2),
+        ("zero3 average", 2),
+    ],
+)
+def test_failures_change_no_weight_no_log_and_no_checkpoint(tmp_path: Path, kind: str, ranks: int) -> None:
+    check_failures(tmp_path, kind, PRELOAD, ranks=ranks)
+
+
+def test_another_number_of_ranks_is_refused(tmp_path: Path) -> None:
+    train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], "--preload", PRELOAD, code=143)
+    terminal = train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], "--preload", PRELOAD, ranks=1, code=3)
+    assert "DeepSpeed's number of ranks was 2, and is 1 now" in terminal
+
+
+def test_the_pipeline_engine_trains_as_without_the_flag_and_says_so(tmp_path: Path) -> None:
+    terminal = train_with_faults(tmp_path, "none", [SCRIPT, "zero0", "pipeline"], "--preload", PRELOAD, ranks=1)
+    assert "runs without auto-resume, because it uses DeepSpeed's PipelineEngine" in terminal
+    assert "is attached" not in terminal
