@@ -15,6 +15,18 @@ from seamark._state.variables import liveness
 
 Variables = dict[str, Any]
 
+_offsets: dict[FrameType, int] = {}
+
+
+@contextlib.contextmanager
+def as_if_at(frame: FrameType, offset: int) -> Iterator[None]:
+    """In this block, the live variables of ``frame`` are those after its instruction at ``offset``."""
+    _offsets[frame] = offset
+    try:
+        yield
+    finally:
+        del _offsets[frame]
+
 
 class Scopes:
     """Reads and assigns the script's variables by scope.
@@ -31,16 +43,6 @@ class Scopes:
         self._modules: dict[str, tuple[Variables, set[str]]] = {}
         """By scope: the global variables, and those of them that a function uses."""
         self._attributes: set[str] = set()
-        self._in_head = frozenset[str]()
-
-    @contextlib.contextmanager
-    def before_head(self, head: CodeType) -> Iterator[None]:
-        """Treats the variables of a loop's header as live in this block. ``head`` is the lambda that defers it."""
-        self._in_head = liveness.globals_of(head).union(head.co_freevars)
-        try:
-            yield
-        finally:
-            self._in_head = frozenset()
 
     def note_code(self, code: CodeType, variables: Variables) -> None:
         """Notes a function that may run, and its global variables."""
@@ -67,10 +69,8 @@ class Scopes:
     def read(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """By scope, the variables that may still be read, from the outermost function on."""
         found: dict[str, Variables] = {}
-        for scope, frame in (frames := list(self._frames())):
-            live, variables = liveness.live_names(frame.f_code, frame.f_lasti), frame.f_locals
-            if frame is frames[-1][1]:
-                live |= self._in_head
+        for scope, frame in self._frames():
+            live, variables = liveness.live_names(frame.f_code, _offsets.get(frame, frame.f_lasti)), frame.f_locals
             is_all = also_unused or liveness.EVERYTHING in live
             found[scope] = {name: value for name, value in dict(variables).items() if is_all or name in live}
             _release(frame, variables)

@@ -13,7 +13,9 @@ import torch
 from seamark._state.encoding import NotCopied, to_bytes
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loop_position import packed_position, unpacked_position
+from seamark._state.random_numbers import get_random_numbers
 from seamark._state.schema import Position
+from seamark._state.variables.kinds import attributes_of
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._torch.hooks import autograd_nodes
 from seamark.integrations.own_loops.rewriting import Site
@@ -27,19 +29,21 @@ class Source:
     """The iterable expression in a loop's header. It is reevaluated if fast-forwarding needs a second try.
 
     Attributes:
+        evaluate: returns the result of the expression.
         value: the result of the expression, once evaluated.
         first_number: the start of ``value``, if it is a range.
     """
 
-    def __init__(self, evaluate: Callable[[], Any]) -> None:
-        self._evaluate, self._is_fresh = evaluate, False
+    def __init__(self) -> None:
+        self.evaluate: Callable[[], Any] = tuple
+        self._is_fresh = False
         self.first_number: int | None = None
 
     def prepare(self) -> None:
         """Evaluates the loop's iterable expression for the next pass."""
-        value = self._evaluate()
+        value = self.evaluate()
         # A progress bar has the range as its attribute.
-        numbers = value if type(value) is range else getattr(value, "__dict__", {}).get("iterable")
+        numbers = value if type(value) is range else attributes_of(value).get("iterable")
         if type(numbers) is range and self.first_number not in (None, numbers.start):
             # The script has found a checkpoint of its own, and would begin with a later epoch than the first time.
             numbers = range(self.first_number, numbers.stop, numbers.step)
@@ -58,12 +62,26 @@ class Source:
         return len(self.value)
 
     def __getattr__(self, name: str) -> Any:
-        if "value" in vars(self) and name in _OF_LOADERS:
-            return getattr(self.value, name)
+        # A configuration may take any attribute for a key, and then create it or raise KeyError.
+        if "value" in vars(self) and name in _OF_LOADERS and not issubclass(type(self.value), dict):
+            with contextlib.suppress(Exception):
+                return getattr(self.value, name)
         raise AttributeError(name)
 
 
 _OF_LOADERS = {"state_dict", "load_state_dict", "use_stateful_dataloader", "dataset", "batch_sampler", "batch_size"}
+
+
+class _Items(Epoch[Any]):
+    """The items of a loop, whose epoch begins with the evaluation of the loop's header."""
+
+    @contextlib.contextmanager
+    def beginning(self) -> Iterator[None]:
+        """Context manager for evaluating the header and creating the iterator, which may shuffle or start a pass."""
+        states = get_random_numbers()
+        with self._passes.taking(is_one_batch=False):
+            yield
+        self._position = self._position._replace(random_numbers=states)
 
 
 class Level:
@@ -86,9 +104,9 @@ class Level:
         saved: the state to fast-forward this loop to, while a restarted process is resuming.
     """
 
-    def __init__(self, site: Site, number: int, evaluate: Callable[[], Any]) -> None:
-        self.site, self.number, self.source = site, number, Source(evaluate)
-        self.items: Epoch[Any] = Epoch(self.source, 0, own_rank(), f"the loop at {site}")
+    def __init__(self, site: Site, number: int) -> None:
+        self.site, self.number, self.source = site, number, Source()
+        self.items = _Items(self.source, 0, own_rank(), f"the loop at {site}")
         self.number_in_parent = self.counted = 0
         self.start: Start | None = None
         self.trains = self.has_inner = self.has_older_variables = self.is_exhausted = False
@@ -107,6 +125,12 @@ class Level:
         self.weights: set[int] = set()
         """The weight digests that ``unseen_updates`` has collected since the last update."""
         self._yields_optimizers, self._nodes_at_entry = False, autograd_nodes()
+
+    def close(self) -> None:
+        """Releases the iterable, its iterator and the script's frame. Call it when the loop exits."""
+        self.items.close()
+        self.source.evaluate, self.start = tuple, None
+        vars(self.source).pop("value", None)
 
     def note_first_item(self, item: object) -> None:
         """Detects whether the loop iterates over optimizers, directly or via ``zip``, ``enumerate`` or ``items``."""

@@ -6,17 +6,22 @@ hook behaves like the script's original code.
 
 from __future__ import annotations
 
+import functools
+import operator
 import os
+import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import repeat as repeat
+from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from seamark._base.environment import WORKER
 from seamark._base.patching import after_call, before_call
 from seamark._worker.hook_errors import contained
 from seamark._worker.step_hooks import timed
+from seamark.integrations.own_loops import headers
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.runs import file_hooks
 from seamark.integrations.runs.run import RUN
@@ -35,26 +40,54 @@ _script: tuple[int, int] | None = None
 _tracker: Tracker | None = None
 
 
+class _Hooks(ModuleType):
+    """The type of this module, which a function's globals refer to when cloudpickle saves it by value."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles as hooks that do nothing, and that load without Seamark."""
+        inactive = {"is_compiling": functools.partial(bool, 1), "call": operator.call, "repeat": repeat}
+        return SimpleNamespace, (), inactive
+
+
+sys.modules[__name__].__class__ = _Hooks
+
+
 def is_compiling() -> bool:
     """Returns False. This placeholder is later replaced by torch's function, which the compiler recognizes."""
     return False
 
 
-def loop(site: str, iterable: Callable[[], Any]) -> Any:
-    """Returns the iterable for an instrumented loop: a tracked one if it may train, otherwise the original."""
+def enter_loop(site: str) -> bool:
+    """Returns whether a loop is tracked, because it may train. If so, the script calls `resume_loop` next."""
     # In a function that the compiler has given up, it may still trace this one.
     if is_compiling():
-        return iterable()
+        return False
     if _is_script() and site in sites:
-        return tracker().enter(sites[site], iterable)
+        return tracker().enter(sites[site], sys._getframe(1))
     if _script is None or _script[0] != os.getpid():
         cold.add(site)
-    return iterable()
+    return False
+
+
+def resume_loop(header: str, closure: Callable[[], object] | None = None) -> Iterable[Any] | None:
+    """Returns the iterable for a loop that has a saved state. Otherwise the script calls `before_header` next.
+
+    The arguments are those of ``headers.evaluate``.
+    """
+    return tracker().resume(functools.partial(headers.evaluate, sys._getframe(1), header, closure))
+
+
+def before_header() -> Callable[[Any], Iterable[Any]]:
+    """Returns the function that takes the value of the loop's header, and gives the iterable for the statement."""
+    return tracker().before_header()
 
 
 def call(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls the function that the script names ``iter`` or ``next``, tracking the iterator's position if needed."""
-    if is_compiling() or _tracker is None or not _tracker.is_following or not _is_script():
+    # This may run at every step, so it does not call _is_script.
+    if is_compiling() or _tracker is None or not _tracker.levels:
+        return function(*arguments)
+    if _script != (os.getpid(), threading.get_ident()) or _is_under_compiler():
         return function(*arguments)
     return _tracker.iterators.call(function, *arguments)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import CodeType
 
 from seamark._base.user_code import FRAMEWORKS, codes_in, package_of
-from seamark.integrations.own_loops import rewriting
+from seamark.integrations.own_loops import headers, rewriting
 from seamark.integrations.own_loops.rewriting import MAY_UPDATE, Site
 
 LEFT_ALONE = frozenset({"", "megatron", "seamark", "seamarkd", "torch", "triton", *FRAMEWORKS})
@@ -82,4 +82,4 @@ def _cached(name: object, inputs: bytes, compute: Callable[[], bytes]) -> bytes:
 
 @functools.cache
 def _rules() -> bytes:
-    return Path(rewriting.__file__).read_bytes() + Path(__file__).read_bytes()
+    return b"".join(Path(path).read_bytes() for path in (rewriting.__file__, headers.__file__, __file__))

@@ -1,12 +1,16 @@
 """Rewrites the loops of a source file. Their bodies and all line numbers stay, and nothing is written to the disk.
 
-====================  ==================================================================================================
-the script has        it runs
-====================  ==================================================================================================
-``for x in E``        ``for x in (E if hooks.is_compiling() or SITE in hooks.cold else hooks.loop(SITE, lambda: E))``
-``while C``           such a loop without end, whose body begins with ``if not C: break``
-``iter(x), next(x)``  ``hooks.call(iter, x)``, ``hooks.call(next, x)``
-====================  ==================================================================================================
+``for x in E`` becomes::
+
+    for x in (
+        E
+        if hooks.is_compiling() or SITE in hooks.cold or not hooks.enter_loop(SITE)
+        else hooks.resume_loop("E") or hooks.before_header()(E)
+    ):
+
+So the script's own frame evaluates ``E``, unless the loop is fast-forwarded (see ``headers``). ``while C`` becomes such
+a loop without end, whose body begins with ``if not C: break``. ``iter(x)`` and ``next(x)`` become
+``hooks.call(iter, x)`` and ``hooks.call(next, x)``.
 
 A loop that is left alone is still correct, and gets no snapshots of its own.
 """
@@ -23,6 +27,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
+
+from seamark.integrations.own_loops import headers
 
 HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.loop_hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
@@ -78,7 +84,7 @@ class _Rewriter(ast.NodeTransformer):
     def __init__(self, path: str, module: str, is_installed: bool) -> None:
         self._path, self._scope, self._is_installed = path, [module], is_installed
         self._names = Counter[str]()
-        self._is_in_class = False
+        self._is_in_class, self._class_name = False, ""
         self.sites: list[Site] = []
         self.has_changed = False
 
@@ -88,7 +94,10 @@ class _Rewriter(ast.NodeTransformer):
         return self._visit_scope(node, is_class=False)
 
     def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
-        return self._visit_scope(node, is_class=True)
+        outer, self._class_name = self._class_name, node.name
+        self._visit_scope(node, is_class=True)
+        self._class_name = outer
+        return node
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> ast.AST:
         return node
@@ -113,12 +122,13 @@ class _Rewriter(ast.NodeTransformer):
         return hooked
 
     def visit_For(self, node: ast.For) -> ast.AST:
-        # These would mean something else in a lambda.
-        is_movable = not _has([node.iter], ast.NamedExpr) and not {"super", "locals", "vars"} & set(_names([node.iter]))
+        # To resume a loop, another function evaluates its header. These would mean something else there.
+        is_movable = not _has([node.iter], ast.NamedExpr, ast.YieldFrom)
+        is_movable &= {"super", "locals", "vars"}.isdisjoint(_names([node.iter]))
         site = self._site(node, f"for {ast.unparse(node.target)}") if is_movable else None
         self.generic_visit(node)
         if site:
-            node.iter = _through_hook(site, node.iter)
+            node.iter = _through_hook(site, node.iter, self._class_name)
         return node
 
     def visit_While(self, node: ast.While) -> ast.AST:
@@ -164,14 +174,18 @@ def _yields_items(function: ast.FunctionDef) -> bool:
     return _has(function.body, ast.YieldFrom) and not any(results)
 
 
-def _through_hook(site: Site, iterable: ast.expr) -> ast.expr:
+def _through_hook(site: Site, iterable: ast.expr, class_name: str = "") -> ast.expr:
     name = ast.Constant(site.name)
-    later = ast.Lambda(ast.arguments([], [], None, [], [], None, []), copy.deepcopy(iterable))
     # The compiler must not see the set: it would guard all of it, and compile again whenever a site turns cold.
-    is_cold = ast.BoolOp(
-        ast.Or(), [ast.Call(_hook("is_compiling"), [], []), ast.Compare(name, [ast.In()], [_hook("cold")])]
-    )
-    choice: ast.expr = _at(ast.IfExp(is_cold, iterable, ast.Call(_hook("loop"), [name, later], [])), iterable)
+    reasons = [
+        ast.Call(_hook("is_compiling"), [], []),
+        ast.Compare(name, [ast.In()], [_hook("cold")]),
+        ast.UnaryOp(ast.Not(), ast.Call(_hook("enter_loop"), [name], [])),
+    ]
+    resumed = ast.Call(_hook("resume_loop"), headers.arguments_for(iterable, class_name), [])
+    begun = ast.Call(ast.Call(_hook("before_header"), [], []), [copy.deepcopy(iterable)], [])
+    tracked = ast.BoolOp(ast.Or(), [resumed, begun])
+    choice: ast.expr = _at(ast.IfExp(ast.BoolOp(ast.Or(), reasons), iterable, tracked), iterable)
     return choice
 
 

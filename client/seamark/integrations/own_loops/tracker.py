@@ -16,6 +16,7 @@ import traceback
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
@@ -27,7 +28,7 @@ from seamark._engine.trainings import has_trainings
 from seamark._state.encoding import from_bytes
 from seamark._state.loaders.passes import taking_passes
 from seamark._state.loaders.process_loaders import watch_loaders
-from seamark._state.variables import kinds
+from seamark._state.variables import kinds, scopes
 from seamark._torch import gpu
 from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained, has_failed
@@ -35,7 +36,7 @@ from seamark._worker.running_calls import is_in_wrapped_function
 from seamark._worker.step_hooks import STEP_HOOKS, timed
 from seamark.integrations._core import found_trainings
 from seamark.integrations._core.attaching import Unsupported, reason_of
-from seamark.integrations.own_loops import unseen_updates
+from seamark.integrations.own_loops import headers, unseen_updates
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
@@ -67,7 +68,10 @@ class Tracker:
         watch_loaders()
         self._cold, self._sites, self._optimizers = cold, sites, optimizers
         self.iterators = ScriptIterators()
-        self._levels: list[Level] = []
+        self.levels: list[Level] = []
+        """The running loops that train, or may still turn out to train, outermost first."""
+        self._entered: list[Level] = []
+        """The loop between `enter` and `resume` or `before_header`. A signal handler may add its own."""
         self._training: OwnTraining | None = None
         self._last_run: TrainingRun | None = None
         self._executions, self._idle = Counter[str](), Counter[str]()
@@ -94,66 +98,97 @@ class Tracker:
             return self._training.by_hand is not None
         return not (self._given_up or self._is_left_to_others()) and self._backward.changes <= UNNOTICED_UPDATES
 
-    @property
-    def is_following(self) -> bool:
-        """Whether any running loop trains, or may still turn out to train."""
-        return bool(self._levels)
-
     # --- the begin of a loop -------------------------------------------------------------------------------
 
-    def enter(self, site: Site, iterable: Callable[[], Any]) -> Any:
-        """Starts tracking a loop if it may train, and returns the iterable that its ``for`` statement uses."""
+    def enter(self, site: Site, frame: FrameType) -> bool:
+        """Returns whether the loop that ``frame`` is about to begin may train. If so, call `resume` next."""
         if gpu.is_capturing():
-            return iterable()
-        level = self._inner_level(site, iterable) if self._training else self._outer_level(site, iterable)
+            return False
+        level = self._inner_level(site) if self._training else self._outer_level(site, frame)
         if level is None:
             self._count_idle(site)
-            return iterable()
-        parts: list[Iterable[Any]] = []
-        parts.append(self._turns(level, parts))
-        # The list lets go of the generator when the statement lets go of this chain, as at a break.
-        return itertools.chain.from_iterable(_taken_from(parts))
+            return False
+        self._entered.append(level)
+        return True
 
-    def _outer_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
+    def resume(self, evaluate: Callable[[], Any]) -> Iterable[Any] | None:
+        """Returns the iterable for the ``for`` statement of the entered loop, if that has a saved state.
+
+        Otherwise `before_header` has to be called next. ``evaluate`` returns a new value of the loop's header.
+        """
+        level = self._entered[-1]
+        if not level.saved and not self._is_saved_training(level):
+            return None
+        self._entered.pop().source.evaluate = evaluate
+        parts: list[Iterable[Any]] = []
+        return _chained(self._turns(level, parts, is_resumed=True), parts)
+
+    def before_header(self) -> Callable[[Any], Iterable[Any]]:
+        """Starts the entered loop. Returns the function that makes the statement's iterable of the header's value.
+
+        If the header raises an exception, Python drops that function. This closes ``turns``, which leaves the loop.
+        """
+        level = self._entered.pop()
+        parts: list[Iterable[Any]] = []
+        next(turns := self._turns(level, parts, is_resumed=False))
+
+        def after_header(value: Any) -> Iterable[Any]:
+            level.source.evaluate = lambda: value
+            try:
+                # In a generator, a StopIteration from __iter__ would change its meaning.
+                level.items.iterator()
+            except BaseException:
+                turns.close()
+                raise
+            next(turns)
+            return _chained(turns, parts)
+
+        return after_header
+
+    def _outer_level(self, site: Site, frame: FrameType) -> Level | None:
         has_group = dist.is_initialized() or os.environ.get("WORLD_SIZE", "1") == "1"
         if self._given_up or taking_passes() or not has_group or self._is_left_to_others():
             return None
         is_candidate = site.speaks_of_training or len(self._optimizers) > 0
-        if not is_candidate and not self._levels:
+        if not is_candidate and not self.levels:
             return None
-        level = Level(site, self._executions[site.name], iterable)
+        level = Level(site, self._executions[site.name])
         self._executions[site.name] += 1
         self._count_in_parent(level)
         if is_candidate:
             RUN.agree()
             self._count_packages(level)
-            # A saved training must not begin again as if there were none.
-            with contained(*[Exception] * ((site.name, level.number) in RUN.saved_loops)):
+            with (
+                # A saved training must not begin again as if there were none.
+                contained(*[Exception] * ((site.name, level.number) in RUN.saved_loops)),
+                # What only the header uses belongs to the loop's position. Stored states rely on that.
+                scopes.as_if_at(frame, headers.end_of_header(frame.f_code, frame.f_lasti)),
+            ):
                 level.start = Start(self._optimizers, is_first=not RUN.trainings)
                 if time_stamps.put_back(level.start.baseline, (site.name, level.number)):
                     level.start = Start(self._optimizers, is_first=not RUN.trainings)
         return level
 
-    def _inner_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
+    def _inner_level(self, site: Site) -> Level | None:
         training = self._training
         assert training is not None
-        if taking_passes() or len(self._levels[-1].ended) >= MOST_ENDED:
+        if taking_passes() or len(self.levels[-1].ended) >= MOST_ENDED:
             return None
-        level = Level(site, 0, iterable)
+        level = Level(site, 0)
         level.number = self._count_in_parent(level)
         if training.pending:
-            if not (plan := self._levels[-1].planned.pop((site.name, level.number), None)):
+            if not (plan := self.levels[-1].planned.pop((site.name, level.number), None)):
                 return None
             self._plan(level, plan)
             training.go_back_to(level.entry)
         elif training.run and (site.name in self._training_sites or not self._idle[site.name]):
-            level.entry = training.before_inner_loop(iterable)
+            level.entry = training.before_inner_loop()
         return level
 
     def _count_in_parent(self, level: Level) -> int:
-        if not self._levels:
+        if not self.levels:
             return 0
-        executions = self._levels[-1].executions
+        executions = self.levels[-1].executions
         level.number_in_parent = executions[level.site.name]
         executions[level.site.name] += 1
         return level.number_in_parent
@@ -177,7 +212,7 @@ class Tracker:
 
         A package counts as the script's code while its loop may train, and for good once it has trained.
         """
-        levels = [*self._levels, *new]
+        levels = [*self.levels, *new]
         self._trained_packages |= {package_of(level.site.file) for level in levels if level.trains}
         packages = {*self._trained_packages, *(package_of(level.site.file) for level in levels)} - {""}
         if packages != TRAINING_PACKAGES:
@@ -196,14 +231,20 @@ class Tracker:
 
     # --- the turns -----------------------------------------------------------------------------------------
 
-    def _turns(self, level: Level, following: list[Iterable[Any]]) -> Iterator[Any]:
-        self._levels.append(level)
+    def _turns(self, level: Level, following: list[Iterable[Any]], *, is_resumed: bool) -> Generator[Any, None, None]:
+        """Yields the loop's items. Unless it ``is_resumed``, it first pauses before and after the loop's header."""
+        self.levels.append(level)
         try:
+            if not is_resumed:
+                with level.items.beginning():
+                    yield None
+                yield None
+            # Items are yielded from a list. A variable would keep the item alive after the script's "del batch".
             with explained():
-                again = self._go_back(level)
+                item = self._go_back(level) if is_resumed else []
             has_ended = bool(level.saved and level.saved.get("has_ended"))
-            while again:
-                yield again.pop()
+            while item:
+                yield item.pop()
             if has_ended:
                 # With the later weights, the script may not leave the loop where it did the first time.
                 next(level.items, None)
@@ -213,14 +254,15 @@ class Tracker:
                     is_over = yield from self._quick_turns(level, following)
                     if is_over:
                         return
-                if (item := next(level.items, _END)) is _END:
+                item.append(next(level.items, _END))
+                if item[0] is _END:
                     break
                 if level.items.taken == 1:
-                    level.note_first_item(item)
+                    level.note_first_item(item[0])
                 elif level.items.taken in unseen_updates.TURNS:
                     self._look_for_unseen_updates(level)
                 self._at_top(level)
-                yield item
+                yield item.pop()
             level.is_exhausted = True
             self._at_end(level)
         finally:
@@ -232,13 +274,14 @@ class Tracker:
         Returns True if the loop needs no further tracking.
         """
         items, began, executions = level.items.iterator(), time.monotonic(), level.executions
-        turns = enumerate(_Taking(items), level.items.taken + 1)
-        for level.counted, item in turns:
+        level.counted, item = level.items.taken, dict[int, Any]()
+        for item[0] in _Taking(items):
+            level.counted += 1
             if executions:
                 executions.clear()
             if level.counted in unseen_updates.TURNS:
                 self._look_for_unseen_updates(level)
-            yield item
+            yield item.pop(0)
             if level.trains:
                 return False
             if level.counted == FAST_TURNS and time.monotonic() - began < FAST_SECONDS:
@@ -301,7 +344,7 @@ class Tracker:
             done = training.run.step - training.run.first_step if training.run else 0
             # A generator for the evaluation may begin much later than the training.
             if done > 1 and done.bit_count() == 1 and training.state.variables:
-                own = [id(vars(each.source).get("value")) for each in self._levels]
+                own = [id(vars(each.source).get("value")) for each in self.levels]
                 cure = (
                     "an iterator's position is saved only from the script's first next(it) on, or if the iterator is "
                     "created in a loop's header"
@@ -334,10 +377,10 @@ class Tracker:
                         script_handlers.forget_requests()
 
     def _leave(self, level: Level) -> None:
-        if level not in self._levels:
+        if level not in self.levels:
             return
         # An exception that is being handled may hold the inner loops for longer.
-        del self._levels[self._levels.index(level) :]
+        del self.levels[self.levels.index(level) :]
         training, self._given_up = self._training, None if level is self._given_up else self._given_up
         if not level.trains and len(level.stepped) > 1:
             self._parts_of_steps.add(level.site.name)
@@ -349,30 +392,29 @@ class Tracker:
             self._backward, self._unnoticed = unseen_updates.BackwardWatch(), 0
             with contained():
                 training.close()
-        elif training and not training.pending and self._levels:
+        elif training and not training.pending and self.levels:
             has_break = not level.is_exhausted and ": while" not in level.site.name
             training.state.is_cut_short |= has_break and script_handlers.stop_request() > 0
             with contained():
                 final = training.small_variables() if level.has_older_variables else None
-                self._levels[-1].ended.append(level.packed_at_end(final))
+                self.levels[-1].ended.append(level.packed_at_end(final))
         elif training and training.pending and level.saved:
             with contained():
                 training.go_back_to(None, level.saved.get("final variables"))
-        level.items.close()
-        level.start = None
         if self._training is None:
             self._count_packages()
         elif level.trains and not level.has_inner and not self._training.pending:
             self._count_single_turn(level)
+        level.close()
 
     def _count_single_turn(self, level: Level) -> None:
         """Stops following an inner loop that always has one iteration, as in off-policy reinforcement learning."""
         name = level.site.name
         self._single_turns[name] = (self._single_turns[name] + 1) * (level.items.length == 1)
-        if self._single_turns[name] >= SINGLE_TURNS and self._levels:
+        if self._single_turns[name] >= SINGLE_TURNS and self.levels:
             self._parts_of_steps.add(name)
             self._cold.add(name)
-            self._levels[-1].has_inner = len(self._levels[-1].ended) > 1
+            self.levels[-1].has_inner = len(self.levels[-1].ended) > 1
 
     # --- the training --------------------------------------------------------------------------------------
 
@@ -390,7 +432,7 @@ class Tracker:
         if gpu.is_capturing():
             unseen_updates.tell_of_capture()
             return
-        levels = self._levels
+        levels = self.levels
         if levels and levels[-1].trains and not levels[-1].has_inner and self._training and not STEP_HOOKS.observe:
             self._has_updated, self._has_voted = True, False
             return
@@ -407,15 +449,15 @@ class Tracker:
         if gpu.is_capturing():
             return
         if self._training and (by_hand := self._training.by_hand):
-            sites = [level.site.name for level in self._levels]
+            sites = [level.site.name for level in self.levels]
             if is_in_script and by_hand.site in sites:
-                self._note_update(by_hand, self._levels[: sites.index(by_hand.site) + 1])
+                self._note_update(by_hand, self.levels[: sites.index(by_hand.site) + 1])
             return
         if (weights := self._backward.changed_weights(outputs, has_optimizer=bool(self._optimizers))) is None:
             return
         # The innermost loop around both passes makes the steps. Any loop inside of it only accumulates gradients.
-        around = [level for level in self._levels if level in self._around_backward]
-        self._around_backward = weakref.WeakSet(self._levels if is_in_script else ())
+        around = [level for level in self.levels if level in self._around_backward]
+        self._around_backward = weakref.WeakSet(self.levels if is_in_script else ())
         if weights and around and not self._optimizers:
             self._note_update(unseen_updates.HandUpdates(around[-1].site.name, weights), around)
         elif self._backward.changes > UNNOTICED_UPDATES:
@@ -458,7 +500,7 @@ class Tracker:
                     f"the script has reached the limit of {MOST_TRAININGS} training loops, each of which a restart "
                     "has to pass through"
                 )
-            self._training = OwnTraining(self._levels, owner, optimizer, self.iterators)
+            self._training = OwnTraining(self.levels, owner, optimizer, self.iterators)
         except Exception as error:
             self._given_up = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
@@ -498,7 +540,7 @@ class Tracker:
         training, self._training = self._training, None
         assert training is not None
         self._given_up = training.outermost
-        for level in self._levels:
+        for level in self.levels:
             level.trains = False
         with contained():
             training.close()
@@ -507,13 +549,16 @@ class Tracker:
 
     # --- the way back --------------------------------------------------------------------------------------
 
+    def _is_saved_training(self, level: Level) -> bool:
+        return self._training is None and bool(level.start) and (level.site.name, level.number) in RUN.saved_loops
+
     def _go_back(self, level: Level) -> list[Any]:
         """Fast-forwards a saved loop, and returns a list with the item to resume at. It is empty for other loops."""
-        if self._training is None and level.start and (key := (level.site.name, level.number)) in RUN.saved_loops:
-            self._reached.add(key)
+        if self._is_saved_training(level):
+            self._reached.add((level.site.name, level.number))
             self._put_last_run_away()
             try:
-                self._training = OwnTraining(self._levels, level, None, self.iterators)
+                self._training = OwnTraining(self.levels, level, None, self.iterators)
             except Unsupported as reason:
                 raise RestartAbort(f"the run in {RUN.directory} can't resume, because {reason}") from None
             found_trainings.note_found(is_trainer=False)
@@ -529,7 +574,7 @@ class Tracker:
         else:
             again = level.go_to(saved, training.preview_variables)
             self._has_updated = False
-            for passed in self._levels:
+            for passed in self.levels:
                 passed.saved = None
             training.load()
         return again
@@ -556,6 +601,13 @@ class _Taking:
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterator
+
+
+def _chained(turns: Iterator[Any], parts: list[Iterable[Any]]) -> Iterable[Any]:
+    """Returns an iterator over ``turns``, and then over what that adds to the empty list ``parts``."""
+    parts.append(turns)
+    # The list lets go of the generator when the statement lets go of this chain, as at a break.
+    return itertools.chain.from_iterable(_taken_from(parts))
 
 
 def _taken_from(parts: list[Iterable[Any]]) -> Iterator[Iterable[Any]]:

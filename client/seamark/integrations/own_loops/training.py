@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from seamark._base import urls
@@ -190,11 +190,10 @@ class OwnTraining:
         return None
 
     @timed
-    def before_inner_loop(self, head: Callable[[], Any]) -> bytes | None:
+    def before_inner_loop(self) -> bytes | None:
         """Returns the `moment` to save before the header of an inner loop that may train is evaluated."""
         self._has_new_loop = True
-        with self.start.scopes.before_head(head.__code__):
-            return self.moment()
+        return self.moment()
 
     def close(self) -> None:
         """Stops tracking and releases the state.
