@@ -12,9 +12,10 @@ from pathlib import Path
 import click
 
 from recipes.choices import CHOICES, COMPATIBLE_PAIRS, PLAIN, covering_seeds, described, is_valid, pairs_in, recipe_of
+from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
-from recipes.trial import Verdict, reduced, try_recipe
+from recipes.trial import Verdict, measured_rollbacks, reduced, try_recipe
 from support.checkout import CACHE
 
 KEPT = CACHE / "recipes"
@@ -23,17 +24,20 @@ KEPT = CACHE / "recipes"
 @click.command()
 @click.argument("words", nargs=-1, metavar="[SEED]... [CHOICE=VALUE]...")
 @click.option("--cover", type=click.IntRange(1), help="Take so many seeds from SEED on, which cover the most pairs.")
+@click.option("--count", type=click.IntRange(1), help="Take so many consecutive seeds from SEED on.")
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
 @click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
 @click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
-@click.option("--jobs", type=click.IntRange(1, 32), default=3, show_default=True, help="Scripts that run at a time.")
-def main(words, cover, plain, reduces, without_daemons, visible_gpus, show, jobs):
+@click.option("--jobs", type=click.IntRange(1, 32), default=4, show_default=True, help="Scripts that run at a time.")
+def main(words, cover, count, plain, reduces, without_daemons, visible_gpus, show, jobs):
     """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
 
     \b
-      scripts/test-recipes.sh 50000 --cover 200              all compatible pairs of choices
+      scripts/test-recipes.sh 50000 --count 100              100 new scripts
+      scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
+      scripts/test-recipes.sh 17 trainer=no rollback=short   the script that the seed had in release 0.5.0
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
       scripts/test-recipes.sh 1 2 3 --plain scaler=overflows failure=kill
 
@@ -44,8 +48,9 @@ def main(words, cover, plain, reduces, without_daemons, visible_gpus, show, jobs
     for name, value in given.items():
         if value not in CHOICES.get(name, ()):
             raise click.UsageError(f"{name}={value} is no choice: take one of {', '.join(CHOICES.get(name, CHOICES))}")
-    seeds = covering_seeds(seeds[0], cover) if cover else seeds
-    recipes = {seed: recipe for seed in seeds if is_valid(recipe := (PLAIN if plain else recipe_of(seed)) | given)}
+    seeds = covering_seeds(seeds[0], cover) if cover else range(seeds[0], seeds[0] + count) if count else seeds
+    recipes = {seed: PLAIN | given if plain else recipe_of(seed, **given) for seed in seeds}
+    recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}
     if not recipes:
         raise click.UsageError("these choices can't be combined: see the conflicts in tests/recipes/choices.py")
     if show:
@@ -58,13 +63,15 @@ def main(words, cover, plain, reduces, without_daemons, visible_gpus, show, jobs
         started(Path(place), has_daemons=not without_daemons, simulates=not visible_gpus) as runners,
         ThreadPoolExecutor(jobs) as pool,
     ):
-        verdicts = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
+        results = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
+    verdicts, rollbacks = zip(*results, strict=True)
+    click.echo(summary(rollbacks))
     click.echo(", ".join(f"{kind}: {count}" for kind, count in Counter(each.kind for each in verdicts).most_common()))
     sys.exit(any(verdict.is_failure for verdict in verdicts))
 
 
 def check(runners, place, recipe, seed, reduces):
-    """Tries one seed, prints its verdict, and keeps the files of its last failure."""
+    """Tries one seed, keeps the files of its last failure, and prints and returns its verdict and rollbacks."""
 
     def attempt(recipe, kind=None):
         try:
@@ -77,10 +84,13 @@ def check(runners, place, recipe, seed, reduces):
         return verdict
 
     kind, detail = verdict = attempt(recipe)
+    rollbacks = measured_rollbacks(place / str(seed), recipe)
     if verdict.is_failure and reduces:
         recipe = reduced(recipe, lambda plainer: attempt(plainer, kind).kind == kind)
-    click.echo(f"{seed}: {kind}" + f": {detail}" * bool(detail) + f"\n    {described(recipe)}" * verdict.is_failure)
-    return verdict
+    repeated = f" ({'; '.join(map(str, rollbacks))})" if rollbacks else ""
+    lines = [f"{seed}: {kind}{repeated}", detail, described(recipe) if verdict.is_failure else ""]
+    click.echo("\n    ".join(filter(None, lines)))
+    return verdict, rollbacks
 
 
 main(prog_name="scripts/test-recipes.sh")

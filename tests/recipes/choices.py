@@ -7,6 +7,9 @@ import random
 
 Recipe = dict[str, str]
 
+LONG_SHARE = 0.75
+"""The share of seeds that aim at a long rollback. At least half of all must get one, and some miss it."""
+
 OPTIMIZERS = "SGD Adadelta Adafactor Adagrad Adam AdamW Adamax ASGD LBFGS Muon NAdam RAdam RMSprop Rprop SparseAdam"
 SCHEDULERS = {
     "LambdaLR": "lambda count: 0.95**count",
@@ -27,7 +30,8 @@ SCHEDULERS = {
 }
 """The arguments of each LR scheduler."""
 
-_VALUES = {
+# Seeds keep their scripts only while this table stays as it is. Draw further choices after it.
+_LOOP = {
     "loop": "for while next",
     "structure": "module functions class",
     "place": "script package",
@@ -65,7 +69,52 @@ _VALUES = {
     "second_failure": "no kill exception sigterm",
     "snapshots": "frequent rare",
 }
-CHOICES = {name: values.split() for name, values in _VALUES.items()}
+_BOTH_TRAINERS = {
+    **{name: _LOOP[name] for name in ("place", "batch_norm", "dropout", "workers", "split", "early_stopping")},
+    **{name: _LOOP[name] for name in ("checkpoints", "failure", "second_failure", "snapshots")},
+    "structure": "module functions",
+    "stages": "one in_turn",
+    "length": "epochs steps",
+    "accumulation": "no in_epoch",
+    "precision": "float32 bfloat16",
+    "weights": "plain frozen",
+    "callback": "no attributes state_dict",
+    "evaluation": "no end steps",
+    "saves": "epoch steps",
+    "output": "no new numbered dated",
+    "parallelism": "no ddp",
+}
+_TRANSFORMERS = {
+    "clipping": "no norm",
+    "optimizer": "SGD AdamW Adafactor Adagrad RMSprop NAdam",
+    "scheduler": "no linear cosine cosine_with_restarts inverse_sqrt ReduceLROnPlateau OneCycleLR",
+    "average": "no ema_by_hand",
+    "objects": "no meter",
+    "data": "shuffled stream masked",
+    "log": "no open jsonl tensorboard",
+}
+_LIGHTNING = {
+    **{name: _LOOP[name] for name in ("clipping", "scheduler", "scheduler_steps")},
+    "optimizers": "one list",
+    "optimizer": "SGD Adam AdamW Adagrad NAdam RMSprop",
+    "average": "no ema ema_by_hand",
+    "objects": "no meter torchmetrics",
+    "data": "shuffled generator weighted stream",
+    "log": "no open jsonl csv tensorboard",
+}
+TABLES = {
+    trainer: {name: values.split() for name, values in table.items()}
+    for trainer, table in [
+        ("no", _LOOP),
+        ("transformers", _BOTH_TRAINERS | _TRANSFORMERS),
+        ("lightning", _BOTH_TRAINERS | _LIGHTNING),
+    ]
+}
+"""By the value of the choice ``trainer``, the choices that its template knows. "no" stands for a custom loop."""
+CHOICES = {"trainer": list(TABLES), "rollback": ["short", "long"]} | {
+    name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
+    for name in itertools.chain(*TABLES.values())
+}
 """The first value of each choice is the plainest."""
 PLAIN = {name: values[0] for name, values in CHOICES.items()}
 
@@ -87,6 +136,8 @@ _CONFLICTS = {
     "average=late_swa": "checkpoints=resumed",
     "early_stopping": "evaluation=no",
     "second_failure": "failure=no",
+    # SIGTERM saves the current step, so nothing is repeated.
+    "rollback=long": "failure=no failure=sigterm snapshots=frequent",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -104,16 +155,35 @@ CONFLICTS = {
 }
 
 
+def _is_known(trainer: str, name: str, value: str) -> bool:
+    return name in ("trainer", "rollback") or value in TABLES[trainer].get(name, [PLAIN[name]])
+
+
 def is_valid(recipe: Recipe) -> bool:
     chosen = set(recipe.items())
-    return not any(conflict <= chosen for conflict in CONFLICTS)
+    return all(_is_known(recipe["trainer"], *each) for each in chosen) and not any(map(chosen.issuperset, CONFLICTS))
 
 
-def recipe_of(seed: int) -> Recipe:
-    chance, recipe = random.Random(seed), {}
+def recipe_of(seed: int, **given: str) -> Recipe:
+    """The seed's choices, overridden by the given ones, which may make the recipe invalid.
+
+    With ``trainer="no"`` and ``rollback="short"``, a seed has the choices that it had in release 0.5.0.
+    """
+    chance = random.Random(f"{seed} kind")
+    trainers = chance.sample(list(TABLES), 4, counts=[2, 1, 1])
+    wants_long, failure = chance.random() < LONG_SHARE, chance.choice(["kill", "exception"])
+    fitting = (each for each in trainers if all(_is_known(each, *choice) for choice in given.items()))
+    recipe = _drawn(seed, given.get("trainer") or next(fitting, "no"))
+    long = recipe | {"rollback": "long", "snapshots": "rare", "failure": failure} | given
+    is_long = given["rollback"] == "long" if "rollback" in given else wants_long and is_valid(long)
+    return long if is_long else recipe | given
+
+
+def _drawn(seed: int, trainer: str) -> Recipe:
+    chance, table, recipe = random.Random(seed), TABLES[trainer], {"trainer": trainer}
     # The choices with the most conflicts come first, or some of their values would hardly ever be possible.
-    for name in dict.fromkeys(["optimizer", "parallelism", *chance.sample(list(CHOICES), len(CHOICES))]):
-        values = chance.sample(CHOICES[name], len(CHOICES[name]))
+    for name in dict.fromkeys(["optimizer", "parallelism", *chance.sample(list(table), len(table))]):
+        values = chance.sample(table[name], len(table[name]))
         recipe[name] = next(value for value in values if is_valid(recipe | {name: value}))
     return PLAIN | recipe
 
@@ -132,7 +202,12 @@ def pairs_in(recipe: Recipe) -> set[frozenset]:
     return _pairs([*recipe.items(), *[("optimizer", recipe["second_optimizer"])] * (recipe["optimizers"] != "one")])
 
 
-COMPATIBLE_PAIRS = _pairs([(name, value) for name, values in CHOICES.items() for value in values]) - CONFLICTS
+def _pairs_of_trainer(trainer: str) -> set[frozenset]:
+    known = [(name, value) for name, values in CHOICES.items() for value in values if _is_known(trainer, name, value)]
+    return _pairs([each for each in known if each[0] != "trainer" or each[1] == trainer])
+
+
+COMPATIBLE_PAIRS = set().union(*map(_pairs_of_trainer, TABLES)) - CONFLICTS
 
 
 def covering_seeds(first: int, count: int) -> list[int]:

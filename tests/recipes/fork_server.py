@@ -1,4 +1,4 @@
-"""``fork_server.py SOCKET``: imports torch once, and forks the ranks of scripts with the variables of torchrun.
+"""``fork_server.py SOCKET MODULES``: imports torch and these once, and forks ranks with the variables of torchrun.
 
 An order is a line of JSON, and its answer is an exit code. With ``resumes``, the server stands in for the daemons:
 the ranks get the hooks and the host's memory, and all are restarted after a failure.
@@ -7,6 +7,7 @@ the ranks get the hooks and the host's memory, and all are restarted after a fai
 import atexit
 import contextlib
 import gc
+import importlib
 import json
 import logging
 import os
@@ -22,9 +23,10 @@ from pathlib import Path
 import torch._dynamo
 import torch.distributed.fsdp  # noqa: F401
 
-# It would silence the warnings of LR schedulers for all scripts.
+# Accelerate would silence the warnings of LR schedulers for all scripts.
 with warnings.catch_warnings():
-    import accelerate  # noqa: F401
+    for module in sys.argv[2].split(","):
+        importlib.import_module(module)
 
 PREEMPTED, ABORTED, RESTARTS = 143, 130, 3
 
@@ -66,7 +68,7 @@ def run_rank(rank, resumes):
 def run_ranks(ranks, resumes, timeout):
     with socket.create_server(("127.0.0.1", 0)) as free:
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
-    os.environ.update(WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
+    os.environ.update(WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks), GROUP_RANK="0", TORCHELASTIC_RUN_ID="none")
     children, codes = [fork(run_rank, rank, resumes) for rank in range(ranks)], []
     request, is_stopped, end = Path("../records/sigterm"), False, time.monotonic() + timeout
 

@@ -12,10 +12,13 @@ import time
 import zlib
 from pathlib import Path
 
+import numpy
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 RECORDS, RANK = Path("../records").absolute(), int(os.environ.get("RANK", "0"))
+UPDATE = "{:8} {:08x}\n"
+"""The record of an update: the process, and a checksum of the weights. Its fixed length makes counting cheap."""
 
 
 def _append(name, text):
@@ -28,9 +31,19 @@ def _append(name, text):
         os.close(file)
 
 
+def _updates():
+    return _append("updates", "") // len(UPDATE.format(0, 0))
+
+
+def _after_update(optimizer, *_):
+    weights = (getattr(weight, "_local_tensor", weight) for weight in optimizer.param_groups[0]["params"])
+    checksum = zlib.crc32(b"".join(weight.detach().cpu().numpy().tobytes() for weight in weights))
+    _append("updates", UPDATE.format(os.getpid(), checksum))
+
+
 def visit(line):
     """Notes a line, and the number of updates before it."""
-    _append("lines", f"{line} {_append('updates', '') // 2}\n")
+    _append("lines", f"{line} {_updates()}\n")
 
 
 def fail(number, kind, *, rank, visit):
@@ -51,11 +64,18 @@ def fail(number, kind, *, rank, visit):
 
 
 class SlowToSnapshot(torch.nn.Module):
-    """Simulates a large state, so that with the default settings few steps get snapshots."""
+    """Simulates a large state, so that with the default settings few steps get snapshots.
+
+    A trial can let it be fast for some updates, so that the last snapshot falls at different places of an epoch.
+    """
 
     def get_extra_state(self):
-        if sys._getframe(1).f_globals["__name__"].startswith("seamark."):
+        is_for_snapshot, start = sys._getframe(1).f_globals["__name__"].startswith("seamark."), RECORDS / "slow-from"
+        if is_for_snapshot and (not start.exists() or _updates() >= int(start.read_text())):
+            _append("slow-snapshots", f"{_updates()}\n")
             time.sleep(0.5)
+        # safetensors can save nothing but tensors.
+        return torch.zeros(1)
 
     def set_extra_state(self, _):
         pass
@@ -68,6 +88,8 @@ def digests(value, path=""):
     if isinstance(value, dict | list | tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         return {name: text for key, item in items for name, text in digests(item, f"{path}/{key}").items()}
+    if isinstance(value, numpy.ndarray):
+        return {path: repr(value.tolist())}
     if isinstance(value, torch.Tensor):
         own = getattr(value, "_local_tensor", value).detach()
         return {path: f"{own.dtype} {zlib.crc32(repr(own.tolist()).encode()):08x}"}
@@ -88,4 +110,4 @@ def begin():
     if (seed := RECORDS / f"given-seed-{RANK}").exists():
         torch.manual_seed(int(seed.read_text()))
     _append("seeds", f"{torch.initial_seed()}\n")
-    register_optimizer_step_post_hook(lambda *_: _append("updates", ".\n"))
+    register_optimizer_step_post_hook(_after_update)

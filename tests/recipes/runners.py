@@ -24,6 +24,7 @@ PREFIXES = {
     "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
 }
 IMPORTS = {"fsdp2": ",torch.distributed.fsdp", "accelerate": ",accelerate"}
+IMPORTS_OF_TRAINERS = {"transformers": "transformers.trainer,torch.utils.tensorboard", "lightning": "lightning.pytorch"}
 
 
 def ranks_of(recipe: Recipe) -> int:
@@ -50,7 +51,8 @@ class Runners:
         prefix = (*self._prefixes[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
         options, request = ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume"), home / "records/sigterm"
         # One import for all processes of the job, where the default has one for each rank and each standby.
-        options += ("--preload", "numpy,torch,torch._dynamo" + IMPORTS.get(recipe["parallelism"], ""))
+        modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
+        options += ("--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}")
         more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "prefix": prefix, "quiet": False}
         with closing(Run(home, *options, env=self._cluster.env, **more)) as run:
             try:
@@ -64,15 +66,16 @@ class Runners:
 
     def _fork(self, home: Path, recipe: Recipe, *, resumes: bool) -> int:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
-            connection.connect(self._fork_server(recipe["device"]))
+            connection.connect(self._fork_server(recipe["device"], recipe["trainer"]))
             print(json.dumps([str(home / "work"), ranks_of(recipe), resumes, TIMEOUT]), file=stream, flush=True)
             return int(stream.readline())
 
-    def _fork_server(self, device: str) -> str:
-        address = self._home / f"{device}.socket"
+    def _fork_server(self, device: str, trainer: str) -> str:
+        address = self._home / f"{device}-{trainer}.socket"
         with self._lock:
             if not address.exists():
                 command = [*self._prefixes[device], sys.executable, Path(__file__).with_name("fork_server.py"), address]
+                command.append(IMPORTS_OF_TRAINERS.get(trainer, "accelerate"))
                 # Otherwise an import that asks for GPUs starts the driver, which no forked process can use.
                 env = os.environ | self._variables | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
                 server = self._stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))

@@ -1,4 +1,4 @@
-"""Writes the training script of a recipe, from ``train.py.jinja``."""
+"""Writes the training script of a recipe, from the template of its trainer."""
 
 from __future__ import annotations
 
@@ -11,16 +11,22 @@ import jinja2
 
 from recipes.choices import SCHEDULERS, Recipe
 
-TEMPLATE = jinja2.Template(
-    Path(__file__).with_name("train.py.jinja").read_text(), line_statement_prefix="%", undefined=jinja2.StrictUndefined
+TEMPLATES = jinja2.Environment(
+    loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
+    line_statement_prefix="%",
+    undefined=jinja2.StrictUndefined,
 )
-WITHOUT_FAILURES = {"Net", "Stream", "Meter"}
-"""The code of these classes may be compiled, or run in a loader's worker."""
+WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful"}
+"""The code of these classes may be compiled, run in a loader's worker, or be called for a snapshot."""
 
 
 def script_of(recipe: Recipe) -> str:
     values = {name: value != "no" and value for name, value in recipe.items()}
-    text = TEMPLATE.render(values, scheduler_arguments=SCHEDULERS.get(recipe["scheduler"]))
+    arguments = SCHEDULERS.get(recipe["scheduler"], "")
+    if recipe["rollback"] == "long":
+        arguments = arguments.replace("total_steps=150", "total_steps=300")
+    template = TEMPLATES.get_template(f"{values['trainer'] or 'loop'}.py.jinja")
+    text = template.render(values, scheduler_arguments=arguments)
     text = text.replace("$", "self." if recipe["structure"] == "class" else "")
     lines = "".join(f"{line}\n" for line in text.splitlines() if line.strip())
     return re.sub(r"^(?=class |( {4})?def |# )", "\n", lines, flags=re.MULTILINE)

@@ -16,11 +16,14 @@ from tensorboard.backend.event_processing.event_file_loader import LegacyEventFi
 
 from recipes import probe
 from recipes.choices import PLAIN, Recipe, is_valid
+from recipes.rollbacks import Rollback, rollbacks
 from recipes.runners import Runners, ranks_of
 from recipes.script import script_of, statements, with_calls
 
 PREEMPTED = 143
 APPENDED = ("csv", "jsonl", "tensorboard")
+DATES = re.compile(r"(?<![\d.])\d{19}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d")
+DURATIONS = re.compile(r"_runtime|_per_second")
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
     r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
@@ -54,15 +57,20 @@ class Verdict(NamedTuple):
 def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdict:
     """The seed chooses the lines of the failures. The runs' files are in ``home/plain`` and ``home/job``."""
     script, plain, job = script_of(recipe), home / "plain", home / "job"
-    _prepare(plain, recipe, with_calls(script, {line: f"probe.visit({line})" for line in statements(script)}))
+    visited = with_calls(script, {line: f"probe.visit({line})" for line in statements(script)})
+    shutil.rmtree(job, ignore_errors=True)
+    _prepare(plain, recipe, visited)
     if runners.run_plainly(plain, recipe):
         return Verdict("the reference fails", _last_error(plain))
     _prepare(job, recipe, with_calls(script, failures := _planned_failures(script, plain, recipe, seed)))
+    if recipe["rollback"] == "long":
+        share = random.Random(f"{seed} slow").uniform(0, 0.15)
+        (job / "records/slow-from").write_text(str(int(share * len(_records(plain, "updates-0")))))
     for _ in range(1 + list(recipe.values()).count("sigterm")):
         if (code := runners.run_job(job, recipe)) != PREEMPTED:
             break
     if recipe["split"] == "unseeded":
-        _prepare(plain, recipe, script)
+        _prepare(plain, recipe, visited)
         for rank in range(ranks_of(recipe)):
             (plain / f"records/given-seed-{rank}").write_text(_records(job, f"seeds-{rank}")[-1])
         assert runners.run_plainly(plain, recipe) == 0
@@ -77,6 +85,14 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
         if verdict.is_failure and limit.applies(recipe) and any(limit.warning in note for note in said):
             return Verdict("documented limit", f"{name} ({verdict.kind})")
     return verdict
+
+
+def measured_rollbacks(home: Path, recipe: Recipe) -> list[Rollback]:
+    """What the restarts of a finished trial have repeated on rank 0."""
+    texts = statements(script_of(recipe))
+    visits = [(texts[line], updates) for line, updates in _visits(home / "plain", 0)]
+    updates = [tuple(record.split()) for record in _records(home / "job", "updates-0")]
+    return rollbacks(updates, visits, optimizers=1 if recipe["optimizers"] == "one" else 2)
 
 
 def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
@@ -97,21 +113,26 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     shutil.copy(probe.__file__, home / "site-packages")
     if recipe["place"] == "package":
         (home / "site-packages/trainer.py").write_text(script)
-    (home / "train.py").write_text("import trainer\n" if recipe["place"] == "package" else script)
+        # Seamark takes the files that a package without a loop writes during its import for caches.
+        script = "import trainer\n" if recipe["trainer"] == "no" else "import runpy\nrunpy.run_module('trainer')\n"
+    (home / "train.py").write_text(script)
 
 
 def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dict[int, str]:
     """By line, the call that fails. Each line draws a lot by its text, so a plainer script mostly keeps the place."""
-    calls, texts = {}, statements(script.replace("self.", ""))
+    calls, texts, earliest = {}, statements(script.replace("self.", "")), 0
     for number, kind in enumerate(kind for kind in (recipe["failure"], recipe["second_failure"]) if kind != "no"):
         chance = random.Random(f"{seed} {number}")
         share, rank = chance.random(), chance.randrange(2) % ranks_of(recipe)
-        lines = [tuple(map(int, record.split())) for record in _records(plain, f"lines-{rank}")]
+        lines = _visits(plain, rank)
+        last = lines[-1][1]
         # As docs/train/same-run.md says, a job that is stopped before its first step leaves no run.
         needs_run = recipe["output"] != "no" or recipe["handler"] != "no" or recipe["log"] in APPENDED
-        early = Counter(
-            line for line, updates in lines if kind == "sigterm" and needs_run and updates < min(5, lines[-1][1])
-        )
+        first = min(5, last) if kind == "sigterm" and (needs_run or recipe["trainer"] != "no") else 0
+        if recipe["rollback"] == "long" and number == 0:
+            # The last step has a snapshot.
+            first, lines = int(0.8 * last), [(line, updates) for line, updates in lines if updates < last - 1]
+        early = Counter(line for line, updates in lines if updates < max(first, earliest))
         visits = Counter(line for line, _ in lines) - early
         lots = {
             line: random.Random(f"{seed} {number} {texts[line]}").expovariate(min(count, 8))
@@ -119,9 +140,11 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
             if line not in calls
         }
         line = min(lots, key=lots.get)
-        calls[line] = (
-            f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + early[line] + int(share * visits[line])})'
-        )
+        visit = early[line] + int(share * visits[line])
+        calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + visit})'
+        if recipe["rollback"] == "long":
+            # An earlier failure would add snapshots. Visits count across restarts, so this one often hits the replay.
+            earliest = [updates for each, updates in lines if each == line][visit]
     return calls
 
 
@@ -148,25 +171,45 @@ def _records(home: Path, pattern: str) -> list[str]:
     return [line for path in sorted(home.glob(f"records/{pattern}")) for line in path.read_text().splitlines()]
 
 
+def _visits(home: Path, rank: int) -> list[tuple[int, int]]:
+    """Each line that the reference has run, with the number of updates before it."""
+    return [tuple(map(int, record.split())) for record in _records(home, f"lines-{rank}")]
+
+
 def _results(home: Path) -> dict[str, str]:
     names = sorted(path.name for path in home.glob("records/results-*"))
-    return {name + key: text for name in names for key, text in json.loads(_records(home, name)[-1]).items()}
+    found = {name + key: text for name in names for key, text in json.loads(_records(home, name)[-1]).items()}
+    return _comparable(found, home)
+
+
+def _comparable(digests: dict[str, str], home: Path) -> dict[str, str]:
+    """The digests without what differs between any two runs: durations, dates and the working directory."""
+
+    def general(text: str) -> str:
+        return DATES.sub("TIME", text.replace(str(home), ""))
+
+    return {general(key): general(text) for key, text in digests.items() if not DURATIONS.search(key)}
 
 
 def _files(home: Path) -> dict[str, str]:
     def content(path: Path) -> object:
-        if path.name.startswith("board-"):
-            events = (event for file in sorted(path.iterdir()) for event in LegacyEventFileLoader(str(file)).Load())
-            return [(event.step, str(event.summary)) for event in events if event.HasField("summary")]
+        if files := sorted(path.glob("*.tfevents.*")):
+            events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
+            points = [(event.step, str(event.summary)) for event in events if event.HasField("summary")]
+            return [point for point in points if not DURATIONS.search(point[1])]
         if path.is_dir():
             return "a directory"
-        return torch.load(path, map_location="cpu") if path.suffix == ".pt" else path.read_bytes().split(b"\n")
+        if path.suffix in (".pt", ".pth", ".ckpt"):
+            return torch.load(path, map_location="cpu", weights_only=False)
+        if path.name == "training_args.bin":
+            return "a pickle with the paths and the ranks' addresses"
+        return json.loads(path.read_text()) if path.suffix == ".json" else path.read_bytes().split(b"\n")
 
     tree = {}
     for path in sorted((home / "work").rglob("*")):
         if ".tfevents." not in path.name:
-            tree.setdefault(re.sub(r"\d{19}", "TIME", str(path.relative_to(home))), []).append(content(path))
-    return probe.digests(tree)
+            tree.setdefault(DATES.sub("TIME", str(path.relative_to(home))), []).append(content(path))
+    return _comparable(probe.digests(tree), home)
 
 
 def _warnings(home: Path) -> set[str]:

@@ -40,7 +40,8 @@ def without_daemons(tmp_path_factory):
 
 @pytest.mark.parametrize("seed", [103, 139])
 def test_a_fixed_seed(cluster, tmp_path, seed):
-    assert try_recipe(cluster, tmp_path, recipe_of(seed) | {"device": "cpu"}, seed) == Verdict()
+    recipe = recipe_of(seed, trainer="no", rollback="short", device="cpu")
+    assert try_recipe(cluster, tmp_path, recipe, seed) == Verdict()
 
 
 @pytest.mark.parametrize("choices", SMALL)
