@@ -56,10 +56,10 @@ def count_time_of(owner: Any, name: str) -> None:
 
 transformers.trainer.DEFAULT_CALLBACKS.append(Report)
 if sys.argv.pop(1) == "auto-resume":
-    from seamark.integrations._core.attached import AttachedTraining
+    from seamark._resume.lifecycle import Lifecycle
 
-    count_time_of(AttachedTraining, "before_step")
-    count_time_of(AttachedTraining, "after_step")
+    count_time_of(Lifecycle, "step_begins")
+    count_time_of(Lifecycle, "step_ended")
 else:
     sys.argv += ["--save_steps", "20"]
     # The trainer writes this file last. Its own search would also find a checkpoint that a kill has interrupted.

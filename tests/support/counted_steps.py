@@ -8,14 +8,18 @@ from support.checkout import PROGRAMS
 from support.standalone import standalone
 
 
+def counted_steps(home: Path, loop: str, device: str, ranks: int, parameters: int) -> list[dict[str, int]]:
+    options = ["--nproc-per-node", str(ranks), *["--auto-resume"] * (loop != "track")]
+    script = {"script": PROGRAMS / "counted_steps.py", "arguments": (loop, device, str(parameters))}
+    with standalone(home, *options, prefix=("env", "--chdir", str(home)), **script) as run:
+        assert run.finish(400) == 0, run.text()
+    return json.loads((home / "counts.json").read_text())
+
+
 def check_that_steps_only_count(home: Path, loop: str, device: str, ranks: int) -> None:
     calls = []
     for parameters in (5, 50):
-        options = ["--nproc-per-node", str(ranks), *["--auto-resume"] * (loop != "track")]
-        script = {"script": PROGRAMS / "counted_steps.py", "arguments": (loop, device, str(parameters))}
-        with standalone(home, *options, prefix=("env", "--chdir", str(home)), **script) as run:
-            assert run.finish(400) == 0, run.text()
-        steps = json.loads((home / "counts.json").read_text())
+        steps = counted_steps(home, loop, device, ranks, parameters)
         kinds = ["digests", "collectives", *["waits"] * (device == "cuda")]
         assert all(any(step.get(kind) for step in steps) for kind in kinds), "the counting does not work"
         # The credit has ended by then, and the list of losses has grown from one stretch to the next.

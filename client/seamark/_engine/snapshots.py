@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import math
 import time
-import weakref
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
-from seamark._engine.pacing import StepPlan
+from seamark._engine.pacing import NEVER, StepPlan
 from seamark._engine.stalls import STALL_SECONDS, Stalls
 from seamark._engine.step_clock import StepClock, Stopwatch
 from seamark._state.loop_state import LoopState
@@ -25,12 +24,12 @@ from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
-from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import print_line
 from seamark._worker.preemption import has_sigterm
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
+from seamark._worker.updates import UPDATES
 
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""
@@ -47,6 +46,7 @@ class Snapshots:
         disk: saves a snapshot as a checkpoint when a rank votes ``disk_is_due``.
         guard: checks each state before it is kept.
         clock: provides the pacing, which decides which steps get a snapshot.
+        running_step: as for `Stalls`.
 
     Attributes:
         voting: the thread that holds the votes.
@@ -56,7 +56,13 @@ class Snapshots:
     """
 
     def __init__(
-        self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, clock: StepClock
+        self,
+        call: Call,
+        memory: MemoryStorage,
+        disk: DiskStorage | None,
+        guard: StepGuard,
+        clock: StepClock,
+        running_step: Callable[[], int | None],
     ) -> None:
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
         self.next_save_at = math.inf
@@ -64,28 +70,45 @@ class Snapshots:
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
+        self._running_step = running_step
         self._stalls: Stalls | None = None
         self.failed_step = self.last_step = -1
         self.voting: Background[Vote] | None = None
-        self.has_replicas = self._has_hooks = self._asks = False
+        self.has_replicas = self._asks = False
 
     def last_vote(self) -> Vote:
         """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
         vote = self.voting.result() if self.voting else None
+        UPDATES.cancel(self.before_update)
         self._guard.raise_if_refused()
         return vote or Vote()
 
-    def has_vote(self, step: int) -> bool:
-        """Whether `take` has to be called before this step. Call it once for each step, after `last_vote`."""
-        has_saved, plan = self._clock.before_step(step), self._plan
+    def has_vote(self, step: int, seconds: float) -> bool:
+        """Whether `take` has to be called before this step. Call it after `last_vote`, at least at each `next_step`.
+
+        ``seconds`` is the duration of the previous step.
+        """
+        has_saved, plan = self._clock.before_step(step, seconds), self._plan
         self._asks |= has_saved and self._rank > 0 and self._pacing.share == "auto"
         # A single rank need not wait for the step on which the ranks have agreed.
         has_vote = step >= plan.vote or self._is_needed(step) or (self._ranks == 1 and (has_saved or has_sigterm()))
         # Any vote may show SIGTERM, and so lead to a snapshot in the next step.
-        STEP_HOOKS.observe = has_vote or plan.snapshot - step <= LEAD or self._is_needed(step + 1)
+        STEPS.is_observed = has_vote or plan.snapshot - step <= LEAD or self._is_needed(step + 1)
         if not has_vote and self._ranks > 1:
-            STEP_HOOKS.without_vote = self._watch_stalls().attempt, step
+            self._watch_stalls().has_voted = False
         return has_vote
+
+    def next_step(self, step: int) -> int:
+        """Returns the next step that has a vote or observes the loaders. Call it only if ``step`` has no vote."""
+        failed = self.failed_step if self.failed_step > step else NEVER
+        return max(
+            step + 1, min(self._plan.vote, self._plan.snapshot - LEAD, failed - 1, self._guard.next_step(step) - 1)
+        )
+
+    def expect_no_step(self) -> None:
+        """Stops reporting a stall in the latest step, because a vote or the end of the loop has followed it."""
+        if self._stalls:
+            self._stalls.has_voted = True
 
     def is_planned(self, step: int) -> bool:
         """Returns whether a snapshot is planned at ``step``, not counting snapshots taken only for a checkpoint."""
@@ -98,7 +121,7 @@ class Snapshots:
         """
         if self._pacing.share == "auto":
             self.last_vote()
-            self._plan, STEP_HOOKS.observe = StepPlan(step, step), True
+            self._plan, STEPS.is_observed = StepPlan(step, step), True
 
     def is_left_behind(self, step: int) -> bool:
         """Waits for the vote on the end of a loop. Returns True instead if another rank is stuck in a further step."""
@@ -110,7 +133,7 @@ class Snapshots:
     def _watch_stalls(self) -> Stalls:
         if self._stalls is None:
             with self._call.fence.atomic():
-                self._stalls = Stalls(self._memory.attempt)
+                self._stalls = Stalls(self._memory.attempt, self._running_step)
         return self._stalls
 
     def _is_needed(self, step: int) -> bool:
@@ -140,7 +163,7 @@ class Snapshots:
             with self._call.fence.atomic():
                 self.voting = Background("seamark-snapshots")
         last = self.last_vote()
-        STEP_HOOKS.without_vote = None
+        self.expect_no_step()
         if not own.loop_ends:
             self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
             self._clock.before_vote(step, state.batches_left() if state else None)
@@ -181,7 +204,7 @@ class Snapshots:
         self.voting = None
         self._memory.write(step, state.for_snapshot())
 
-    def before_update(self) -> None:
+    def before_update(self, optimizer: object = None) -> None:
         """Waits for the overlapped copy of weights and optimizer state. Call it before each ``optimizer.step()``."""
         # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
         if self.voting and self.voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
@@ -189,14 +212,10 @@ class Snapshots:
             with self._watch.running():
                 self._memory.copy.before_update()
 
-    def let_optimizers_wait(self, state: LoopState) -> None:
-        """Registers `before_update` as a pre-step hook on the optimizers, at the first overlapped copy."""
-        if self._is_overlapped() and not self._has_hooks:
-            self._has_hooks = True
-            # An optimizer may outlive this attempt, whose slots must not stay mapped and pinned.
-            method = weakref.WeakMethod(self.before_update)
-            for _, optimizer in state.state.optimizers():
-                before_each_update(optimizer, lambda _: (wait := method()) and wait())
+    def let_optimizers_wait(self) -> None:
+        """Has each update call `before_update` while an overlapped copy may be running, which is until `last_vote`."""
+        if self._is_overlapped():
+            UPDATES.call_before_write(self.before_update)
 
     def _is_wanted_for_disk(self, vote: Vote) -> bool:
         return bool(vote.disk_is_due and not vote.writing and not self._memory.kept.writing)

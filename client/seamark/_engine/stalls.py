@@ -10,18 +10,26 @@ from __future__ import annotations
 import contextlib
 import threading
 import weakref
+from collections.abc import Callable
 
 from seamark._torch.group import default_store
-from seamark._worker.step_hooks import STEP_HOOKS
 
 STALL_SECONDS = 2.0
 
 
 class Stalls:
-    """Reports and detects stalled ranks in one run. ``attempt`` must be the same on all ranks."""
+    """Reports and detects stalled ranks in one run.
 
-    def __init__(self, attempt: str) -> None:
-        self.attempt, self._key = attempt, f"seamark/stalled/{attempt}"
+    Args:
+        attempt: a label that is the same on all ranks.
+        running_step: returns the step in progress, or None between two steps.
+
+    Attributes:
+        has_voted: whether the latest step began with a vote, or the loop has ended. A stall is then not reported.
+    """
+
+    def __init__(self, attempt: str, running_step: Callable[[], int | None]) -> None:
+        self._key, self.running_step, self.has_voted = f"seamark/stalled/{attempt}", running_step, True
         weakref.finalize(self, (ended := threading.Event()).set)
         threading.Thread(target=_watch, args=(weakref.proxy(self), ended), name="seamark-stalls", daemon=True).start()
 
@@ -37,8 +45,8 @@ class Stalls:
 
 
 def _watch(stalls: Stalls, ended: threading.Event) -> None:
-    step: tuple[str, int] | None = None
+    step: int | None = None
     with contextlib.suppress(ReferenceError):
         while not ended.wait(STALL_SECONDS):
-            if step == (step := STEP_HOOKS.without_vote) and step is not None and step[0] == stalls.attempt:
-                stalls.report(step[1])
+            if step == (step := stalls.running_step()) and step is not None and not stalls.has_voted:
+                stalls.report(step)

@@ -18,7 +18,7 @@ from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.state_settings import Overhead
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
 
 
 class Stopwatch:
@@ -71,7 +71,7 @@ class StepClock:
         self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
         self.pacing.share = share
         self.watches: deque[Stopwatch] = deque()
-        self._step_began, self._in_snapshot = perf_counter(), 0.0
+        self._in_snapshot = 0.0
         self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         """Whether there is no spare CPU core, so that Seamark's threads compete with the ranks."""
         self._last_vote: tuple[int, float, float] | None = None
@@ -82,14 +82,12 @@ class StepClock:
             self.pacing.failures = known.after_restart(source)
             self.keep()
 
-    def before_step(self, step: int) -> bool:
-        """Times the previous step, and returns whether the script saved a checkpoint during it."""
-        began, self._step_began, has_saved = self._step_began, perf_counter(), STEP_HOOKS.has_saved
-        if has_saved or self._step_began - began >= LONG_STEP:
-            STEP_HOOKS.has_saved = False
-            if self._last_vote:
-                seconds = self._step_began - began - self._in_snapshot * (self._last_vote[0] == step - 1)
-                self.pacing.add_event(step - 1, seconds, has_saved=has_saved)
+    def before_step(self, step: int, seconds: float) -> bool:
+        """Records the previous step, which took ``seconds``. Returns whether the script saved a checkpoint in it."""
+        has_saved, STEPS.has_saved = STEPS.has_saved, False
+        if self._last_vote and (has_saved or seconds >= LONG_STEP):
+            in_snapshot = self._in_snapshot if self._last_vote[0] == step - 1 else 0.0
+            self.pacing.add_event(step - 1, seconds - in_snapshot, has_saved=has_saved)
         return has_saved
 
     def before_vote(self, step: int, batches_left: int | None) -> None:
@@ -98,7 +96,7 @@ class StepClock:
             self.watches.popleft()
             self.pacing.add_cost(cost)
         in_threads = seconds_of_own_groups() if self._lacks_core and not self.pacing.is_reported else 0.0
-        before, self._last_vote = self._last_vote, (now := (step, perf_counter(), STEP_HOOKS.seconds + in_threads))
+        before, self._last_vote = self._last_vote, (now := (step, perf_counter(), STEPS.hook_seconds + in_threads))
         if before and step > before[0]:
             seconds, in_hooks = (max(0.0, now[at] - before[at] - self._in_snapshot) for at in (1, 2))
             self.pacing.add_stretch(step, Stretch(step - before[0], seconds, in_hooks), batches_left)

@@ -5,7 +5,7 @@ Each entry point calls `open` and `restore`, and then the methods for its kind o
 ============================  ========================================  ==============================
 loop                          in each step                              the disk gets
 ============================  ========================================  ==============================
-``track``, ``--auto-resume``  `before_step`, `after_step`               a snapshot
+``track``, ``--auto-resume``  what ``_resume/lifecycle.py`` calls       a snapshot
 ``call.live``                 `begin_step`, `after_commit`, `end_step`  a copy of the committed state
 ``fit``, ``train``            also `must_save`, `after_save`            the framework's own checkpoint
 ============================  ========================================  ==============================
@@ -20,6 +20,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -52,7 +53,8 @@ from seamark._worker.notices import abort_job, report_save, report_training, tel
 from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
 from seamark._worker.state_settings import Overhead, StateSettings
-from seamark._worker.step_hooks import STEP_HOOKS, timed
+from seamark._worker.steps import STEPS
+from seamark._worker.updates import UPDATES
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 from seamark.checkpointing.marks import CheckpointError
 
@@ -92,21 +94,22 @@ class TrainingRun:
         training: the run's directory and host memory, available after `open`.
         step: the number of steps that are done.
         first_step: the step at which this attempt started.
+        updates_before: ``UPDATES.count`` at the start of the latest step.
+        guard, snapshots: check and snapshot the state. They exist from `restore` until the run is closed.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
-        self._call, self._schedule = call, schedule
-        self.step = self.first_step = self._saved_step = self._updates_before = 0
+        self.call, self._schedule = call, schedule
+        self.step = self.first_step = self._saved_step = self.updates_before = 0
         self.is_in_step = self.exits = self.stops = False
         self._secured = 0
         """The latest step that needs no further snapshot."""
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
-        self._guard: StepGuard | None = None
         self.may_go_back = True
 
     # --- the sources of the state --------------------------------------------------------------------------
@@ -116,7 +119,7 @@ class TrainingRun:
 
         ``entry`` names the function that the script called, for use in messages.
         """
-        call, kept = self._call, StateSettings.read().kept_saves
+        call, kept = self.call, StateSettings.read().kept_saves
         # A new training frees the memory of those that have ended.
         write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
@@ -153,7 +156,7 @@ class TrainingRun:
         Once it returns, all ranks have accepted the directory and the run starts.
         """
         told = gather(own)
-        self._call.stamp("state_agreed")
+        self.call.stamp("state_agreed")
         self.training.begin()
         return told
 
@@ -182,11 +185,14 @@ class TrainingRun:
         if self._disk and RESUME_STEP in os.environ and self.may_go_back:
             is_meant = not self.training.number or self.has_state()
             self._disk.wanted_step = int(os.environ[RESUME_STEP]) if is_meant else None
-        self._guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
-        clock, STEP_HOOKS.observe = StepClock(max_overhead, self.training.memory), True
+        self.guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
+        clock, STEPS.is_observed = StepClock(max_overhead, self.training.memory), True
         self._pacing = pacing = clock.pacing
         self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds)
-        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, clock)
+        own = weakref.proxy(self)
+        self.snapshots = Snapshots(
+            self.call, self._memory, self._disk, self.guard, clock, lambda: own.step if own.is_in_step else None
+        )
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         if found and found.step < loaded_step:
@@ -197,35 +203,35 @@ class TrainingRun:
                 )
             found = None
         # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
-        self._guard.agree()
+        self.guard.agree()
         self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
-        self._call.state_source = found.source if found else "disk" if loaded_step else "new"
-        self._call.restored_step, self._call.stepped_at = self.step, self.training.stepped_at
+        self.call.state_source = found.source if found else "disk" if loaded_step else "new"
+        self.call.restored_step, self.call.stepped_at = self.step, self.training.stepped_at
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
         saved = metadata(found.state).get("failures", ()) if found and isinstance(found.state, dict) else ()
         # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
         is_last_save = found is not None and found.is_snapshot and found.source == "disk"
-        clock.count_restart(saved, "memory" if is_last_save else self._call.state_source)
-        self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
+        clock.count_restart(saved, "memory" if is_last_save else self.call.state_source)
+        self.call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
 
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
         """Creates the storage backends and returns them in read order: memory first, then disk."""
         memory = self.training.memory
-        self._disk = disk = DiskStorage(self._directory, self._call, shards, memory) if self._directory else None
-        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else None)
+        self._disk = disk = DiskStorage(self._directory, self.call, shards, memory) if self._directory else None
+        self._memory = MemoryStorage(memory, self.call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
 
     @property
     def continues_earlier_run(self) -> bool:
         """Whether the restored state was saved by an earlier job. Valid right after `restore`."""
-        return self._call.state_source == "disk" and self.training.first_step is None
+        return self.call.state_source == "disk" and self.training.first_step is None
 
     @property
     def repeats_bad_step(self) -> bool:
         """Whether the ranks rolled back to recompute a bad step. Valid right after `restore`."""
-        return self._guard is not None and self._guard.has_case
+        return self.guard.has_case
 
     @property
     def save_canceller(self) -> Callable[[], None]:
@@ -239,51 +245,57 @@ class TrainingRun:
 
     # --- all loops -----------------------------------------------------------------------------------------
 
-    def begin_step(self, state: LoopState) -> None:
-        """Marks the start of a step. Call it once the training objects hold the state of `step`."""
-        assert self._guard is not None
+    def begin_step(self) -> int:
+        """Marks the start of a step. Call it once the training objects hold the state of `step`.
+
+        Returns the next step before which it has work besides that.
+        """
         if self._disk and self._disk.has_gone_back:
             with explained():
                 self._disk.confirm_rollback(self.step)
-        self._guard.before_step(self.step)
-        self.is_in_step, self._updates_before = True, state.state.optimizer_steps
+        self.guard.before_step(self.step)
+        self.is_in_step, self.updates_before = True, UPDATES.count
+        return self.guard.next_step(self.step)
 
     def count_step(self, state: LoopState) -> None:
         """Counts the step in progress as complete, if there is one. The script may have left it with ``break``."""
         if self.is_in_step:
             self.is_in_step = False
-            self.step = STEP_HOOKS.step = self.step + 1
-            StepGuard.after_step()
-            try:
-                state.after_step()
-            except Exception:
-                with contained():
-                    raise
+            self.step += 1
+            STEPS.ended += 1
+            self.note_step_end(state)
+
+    def note_step_end(self, state: LoopState) -> None:
+        """Tells the guard and the state that the latest step has ended."""
+        StepGuard.after_step()
+        with contained():
+            state.after_step(self.updates_before)
 
     def check(self, state: LoopState) -> None:
         """Rolls back or aborts the job after a bad step. Call it before the state is saved or handed to the script."""
         # Lightning saves before its step is counted, and may do so while it accumulates gradients.
-        has_updated = self.is_in_step and state.state.optimizer_steps != self._updates_before
+        has_updated = self.is_in_step and bool(state.state.updated_optimizers(self.updates_before))
         self.snapshots.check(self.step + has_updated)
 
     @property
     def is_refused(self) -> bool:
         """Whether a bad step has made the state invalid."""
-        return self._guard is not None and bool(self._guard.refusal)
+        return "guard" in vars(self) and bool(self.guard.refusal)
 
     def leave(self) -> None:
         """Restores normal SIGTERM handling after the loop.
 
         This is skipped in a process that is already exiting, which must not receive the signal twice.
         """
-        STEP_HOOKS.observe, STEP_HOOKS.without_vote = True, None
+        STEPS.is_observed = True
+        if "snapshots" in vars(self):
+            self.snapshots.expect_no_step()
         if not self.exits:
             end_at_sigterm()
 
     def close(self) -> None:
         """Frees the threads and the process groups, although a framework may still refer to this object."""
-        self._guard = None
-        del self.snapshots, self._memory
+        del self.guard, self.snapshots, self._memory
 
     def _save_is_due(self, step: int, seconds: float = 0.0, interval: float = math.inf) -> bool:
         since = SinceSave(step, self._saved_step, seconds, interval)
@@ -315,39 +327,34 @@ class TrainingRun:
 
         The loop may end with ``break`` or an exception, so leaving the context must not wait for other ranks.
         """
-        with explained(), watched(self._call):
+        with watched(self.call):
             state.begin_loop()
             self.training.mark(self.step, has_ended=False)
             has_got_sigterm()
             yield
 
-    @timed
-    def before_step(self, state: TrackedState) -> None:
-        """Takes a snapshot if one is due. If any rank received SIGTERM, all ranks save and that rank exits."""
-        if self.step != self._secured:
-            if self._unread:
-                self._last_vote()
-            if self.step == self.snapshots.failed_step:
-                # NaN in the weights may have crashed this step before the check beside it had ended.
-                self.check(state)
-            if self.snapshots.has_vote(self.step):
-                self._take_snapshot(state)
-        self.begin_step(state)
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether the step in progress has begun with a snapshot or a restore."""
+        return self.step == self.snapshots.last_step
 
-    @timed
-    def after_step(self, state: TrackedState) -> None:
-        """Counts the step, and tells the agent."""
-        self.count_step(state)
-        self.training.note_finished(self.step)
-        self._call.finished(self.step)
+    def vote_and_snapshot(self, state: TrackedState, seconds: float = 0.0) -> int:
+        """Votes and takes a snapshot if they are due. If any rank received SIGTERM, all save and that rank exits.
 
-    @timed
-    def agree_on_end(self, state: TrackedState) -> None:
-        """Checks that the loop has ended on all ranks, with a good state."""
-        self.vote_on_end()
-        self.wait_for_vote()
-        self.check(state)
-        state.before_snapshot()
+        Call it before a step. ``seconds`` is the duration of the previous step. Returns the next step that needs it.
+        """
+        if self.step == self._secured:
+            return self.step + 1
+        if self._unread:
+            self._last_vote()
+        if self.step == self.snapshots.failed_step:
+            # NaN in the weights may have crashed this step before the check beside it had ended.
+            self.check(state)
+        if not self.snapshots.has_vote(self.step, seconds):
+            return self.snapshots.next_step(self.step)
+        self._take_snapshot(state)
+        # The result of the vote has the plan for the following steps.
+        return self.step + 1
 
     def vote_on_end(self) -> None:
         """Starts the vote announcing that this rank's loop has ended, without waiting for the result.
@@ -369,7 +376,8 @@ class TrainingRun:
         """
         # A run that was refused before `restore` has no snapshots.
         snapshots = vars(self).pop("snapshots", None)
-        self._voting, self._guard = snapshots.voting if snapshots else None, None
+        self._voting = snapshots.voting if snapshots else None
+        vars(self).pop("guard", None)
         if self._voting:
             # A `while` loop ends right after a vote has begun, and the script may destroy the process group next.
             self._voting.ends_within(EXIT_PATIENCE)
@@ -388,7 +396,7 @@ class TrainingRun:
     def finish(self, state: TrackedState, *, saves: bool) -> None:
         """Ends the outermost loop: stops if any rank received SIGTERM, and otherwise checkpoints if ``saves`` is set.
 
-        Call it after `agree_on_end`.
+        Call it after `wait_for_vote` and `check`.
         """
         leaves = self._last_vote().leaves
         if (leaves or saves) and not on_all_ranks(not is_job_interrupted()):
@@ -456,7 +464,7 @@ class TrainingRun:
             self._save_now(state.for_snapshot)
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
         self.snapshots.take(self.step, None if is_hidden else state, self._unread)
-        self.snapshots.let_optimizers_wait(state)
+        self.snapshots.let_optimizers_wait()
 
     def _own_vote(self) -> Vote:
         is_due = False
@@ -485,7 +493,7 @@ class TrainingRun:
         """Writes a checkpoint synchronously. Returns the error message, or an empty string if there was no error."""
         if self._disk is None:
             return ""
-        with self._call.saving():
+        with self.call.saving():
             error, self._saved_step = self._disk.write(self.step, state()), self.step
         if error and own_rank() == 0:
             tell_user(f"step {self.step} is not saved, so a later run would resume from an earlier step: {error}")
@@ -519,7 +527,7 @@ class TrainingRun:
             self._secure(state)
         outcome = self._outcome(self._why_missing(state)) if state.stops else ""
         # This runs the function of seamark.on_preemption, which ends the process. So the save has to come first.
-        self._call.committed(self.step)
+        self.call.committed(self.step)
         if state.stops:
             self._exit_at_sigterm(self.step, outcome)
             # A signal that comes later finds everything saved.
@@ -554,7 +562,7 @@ class TrainingRun:
         # Also without a disk, because the ranks exchange their positions in the data here.
         of_all_ranks, self._saved_step = state.of_all_ranks(), self.step
         # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
-        with self._call.atomic(), self._call.saving():
+        with self.call.atomic(), self.call.saving():
             if self._disk:
                 self._disk.begin_copy(self.step, lambda: state.own_part() | of_all_ranks, state.parts)
 
@@ -586,7 +594,7 @@ class TrainingRun:
 
     def after_save(self, step: int, directory: Path) -> None:
         """Reports a framework's checkpoint as saved. Call it once this rank has written its part."""
-        self._call.saved(step)
+        self.call.saved(step)
         if own_rank() == 0:
             report_save(directory, step)
 

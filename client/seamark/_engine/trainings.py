@@ -177,13 +177,8 @@ class OpenTraining:
                 )
         self._known, self._training = known, training
         self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
-        self._write_finished = self._finished.header_writer() if self._finished else None
-
-    def note_finished(self, steps: int) -> None:
+        self.note_finished = self._finished.counter_writer() if self._finished else lambda steps: None
         """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
-        if self._write_finished:
-            with contextlib.suppress(OSError):
-                self._write_finished(Finished.header(steps))
 
     def noted_steps(self, *, of_host: bool = False) -> int:
         """Returns the number of completed steps that this rank last recorded in host memory.

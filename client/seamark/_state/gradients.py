@@ -34,7 +34,6 @@ class Gradients:
         self._wrappers = wrappers
         self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
         self._parameters = [(self._names[id(parameter)], parameter) for parameter in state.all_parameters()]
-        self._steps = dict(state.steps_of_optimizers)
         self._used: dict[str, weakref.ref[torch.Tensor]] = {}
         """By parameter, the gradient that an update of the last step has used."""
         self._deleted: set[str] = set()
@@ -47,13 +46,8 @@ class Gradients:
         self.has_updated = True
         """Whether an optimizer stepped during the last training step. Also true if there is no optimizer."""
 
-    def after_step(self) -> None:
+    def after_step(self, stepped: list[Any]) -> None:
         """Records which optimizers stepped, and which of the previous step's gradients were deleted or reused."""
-        state = self._state
-        stepped = [
-            found for name, found in self._optimizers if state.steps_of_optimizers[name] != self._steps.get(name, 0)
-        ]
-        self._steps = dict(state.steps_of_optimizers)
         self.has_updated = bool(stepped) or self.updates_in_each_step or not self._optimizers
         for name, parameter in self._parameters if self._used else ():
             if name in self._used:

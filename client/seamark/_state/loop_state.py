@@ -26,8 +26,8 @@ class LoopState(ABC):
     def for_snapshot(self) -> PackedState:
         """The packed objects, and everything else that a new process of this rank needs to resume."""
 
-    def after_step(self) -> None:  # noqa: B027 - not every state needs it
-        """Updates the state's bookkeeping after a step."""
+    def after_step(self, updates_before: int) -> None:  # noqa: B027 - not every state needs it
+        """Updates the state's bookkeeping after a step, at whose start ``UPDATES.count`` was ``updates_before``."""
 
     def batches_left(self) -> int | None:
         """Returns the number of batches left in the epoch after the current batch, or None if unknown."""

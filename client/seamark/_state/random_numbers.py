@@ -100,12 +100,11 @@ def put_back_random_numbers(states: dict[str, Any]) -> None:
 
 def drawn_from(before: dict[str, Any]) -> dict[str, Any]:
     """Returns the RNG states in ``before`` whose generators have advanced since."""
-    now = get_random_numbers()
-
-    def is_same(state: Any, other: Any) -> bool:
-        return bool(torch.equal(state, other) if isinstance(state, torch.Tensor) else state == other)
-
-    return {name: state for name, state in before.items() if name != "other GPUs" and not is_same(state, now[name])}
+    now, drawn = get_random_numbers(), {}
+    for name, state in before.items():
+        if name != "other GPUs" and not (state.equal(now[name]) if type(state) is torch.Tensor else state == now[name]):
+            drawn[name] = state
+    return drawn
 
 
 def global_generators() -> dict[str, Any]:

@@ -131,8 +131,8 @@ class TrackedState(LoopState):
             scalers = (thing for thing in self.whole.values() if isinstance(thing, torch.amp.GradScaler))
             self.variables.baseline.leave_out_contents(scalers)
 
-    def after_step(self) -> None:
-        self.gradients.after_step()
+    def after_step(self, updates_before: int) -> None:
+        self.gradients.after_step(self.state.updated_optimizers(updates_before))
 
     def batches_left(self) -> int | None:
         return epoch.length - epoch.taken if (epoch := self.epoch()) and epoch.length >= epoch.taken else None

@@ -30,6 +30,7 @@ from seamark._torch import gpu
 from seamark._torch.modules import all_buffers, scaler_stages
 from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
 from seamark._worker.running_calls import is_in_wrapped_function
+from seamark._worker.updates import UPDATES
 
 BUILD = "build() returned"
 
@@ -59,9 +60,12 @@ class TrainingState:
         }
         # The hooks must not refer to this object: its memory has to be free as soon as a new state replaces it.
         self.steps_of_optimizers = steps = Counter[str]()
+        """The completed updates of each optimizer. Only ``call.live`` counts them, to detect a torn state."""
+        UPDATES.install(in_compiled_code=given_by != BUILD)
         for name, thing in self.objects.items():
             if isinstance(thing, torch.optim.Optimizer):
-                thing.register_step_post_hook(lambda *_, name=name: steps.__setitem__(name, steps[name] + 1))
+                if given_by == BUILD:
+                    thing.register_step_post_hook(lambda *_, name=name: steps.__setitem__(name, steps[name] + 1))
                 known = {id(parameter) for _, _, parameter in self._all_parameters()}
                 if others := [parameter for parameter in parameters_of(thing) if id(parameter) not in known]:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}
@@ -172,6 +176,10 @@ class TrainingState:
     def optimizer_steps(self) -> int:
         """How many steps all optimizers have made in this process."""
         return self.steps_of_optimizers.total()
+
+    def updated_optimizers(self, since: int) -> list[Any]:
+        """Returns the optimizers that have begun an update after ``UPDATES.count`` had the value ``since``."""
+        return [optimizer for _, optimizer in self.optimizers() if UPDATES.has_updated(optimizer, since)]
 
     def has(self, thing: object) -> bool:
         """Whether this state covers ``thing``, directly, as a wrapper such as DDP, or through its parameters."""

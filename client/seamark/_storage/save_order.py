@@ -28,15 +28,13 @@ UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 
 
 class Finished(NamedTuple):
-    """The header in `FINISHED`: how many steps a rank has finished, and when by the host's monotonic clock."""
+    """The header in `FINISHED`: how many steps a rank has finished, and when by the host's monotonic clock.
+
+    ``Area.counter_writer`` writes it.
+    """
 
     steps: int = 0
     at: float | None = None
-
-    @staticmethod
-    def header(steps: int) -> bytes:
-        """Returns a header recording that the rank has completed ``steps`` steps as of now."""
-        return b"%d %f" % (steps, time.monotonic())
 
     @classmethod
     def decode(cls, header: bytes) -> Finished:

@@ -86,7 +86,7 @@ def _hand_to_watcher(kind: type, name: str, method: str) -> None:
 
     def watched(iterator: Any) -> Any:
         LOADER_CALLS[0] += 1
-        watcher = watcher_of(iterator)
+        watcher = getattr(iterator, _WATCHER, None)
         return original(iterator) if watcher is None else getattr(watcher, method)(iterator, original)
 
     patch(kind, name, watched)

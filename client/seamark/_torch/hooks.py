@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import torch
@@ -13,6 +12,8 @@ import torch
 from seamark._base.patching import patch
 
 F = TypeVar("F", bound=Callable[..., Any])
+StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
+"""The positional and keyword arguments of ``optimizer.step``, beginning with the optimizer."""
 
 # These are torch's own functions, because the compiler would trace a function around them.
 never_compiled: Callable[[F], F] = torch._disable_dynamo
@@ -27,19 +28,22 @@ compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get
 """Returns a truthy value inside a ``torch.compile`` function, including the parts that are not traced."""
 
 
-def before_each_backward(function: Callable[[Any], object]) -> None:
-    """Calls ``function`` with the root tensors before each ``backward`` or ``autograd.grad``.
+class BackwardHook:
+    """Calls ``function`` with the root tensors before each ``backward`` or ``autograd.grad``, while `is_enabled`.
 
     The public functions stay as they are, because the compiler and tensor subclasses recognize them by their identity.
     """
-    run = torch.autograd._engine_run_backward
 
-    def run_backward(outputs: Any, *more: Any, **named: Any) -> Any:
-        if not torch.compiler.is_compiling() and not compiler_callback() and backward_pass_id() < 0:
-            function(outputs)
-        return run(outputs, *more, **named)
+    def __init__(self, function: Callable[[Any], object]) -> None:
+        self.is_enabled, run = True, torch.autograd._engine_run_backward
 
-    patch(torch.autograd, "_engine_run_backward", run_backward)
+        def run_backward(outputs: Any, *more: Any, **named: Any) -> Any:
+            is_wanted = not torch.compiler.is_compiling() and self.is_enabled
+            if is_wanted and not compiler_callback() and backward_pass_id() < 0:
+                function(outputs)
+            return run(outputs, *more, **named)
+
+        patch(torch.autograd, "_engine_run_backward", run_backward)
 
 
 def enable_step_hooks(optimizer: Any) -> None:
@@ -64,44 +68,37 @@ def mark_as_scheduled(optimizer: Any) -> None:
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:
     """Registers a hook that calls ``function(optimizer)`` once the gradients are complete. Returns its handle."""
     function = never_compiled(function)
-
-    def hook(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any] | None:
-        def extended(closure: Callable[..., Any]) -> Callable[..., Any]:
-            @functools.wraps(closure)
-            def then_function(*given: Any, **given_by_name: Any) -> Any:
-                loss = closure(*given, **given_by_name)
-                function(optimizer)
-                return loss
-
-            return then_function
-
-        # Lightning makes the forward and backward pass in a closure, inside of the optimizer's step.
-        if callable(named.get("closure")):
-            return arguments, {**named, "closure": extended(named["closure"])}
-        if len(arguments) > 1 and callable(arguments[1]) and not isinstance(arguments[1], torch.nn.Module):
-            return (arguments[0], extended(arguments[1]), *arguments[2:]), named
-        function(optimizer)
-        return None
-
-    return optimizer.register_step_pre_hook(never_compiled(hook))
+    return optimizer.register_step_pre_hook(never_compiled(lambda *given: after_closure(function, *given)))
 
 
-@contextlib.contextmanager
-def replayed_update(optimizers: Sequence[Any]) -> Iterator[None]:
-    """Runs Seamark's optimizer step hooks around a CUDA graph that contains the step, since a replay skips hooks.
+def after_closure(
+    function: Callable[[Any], object], optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]
+) -> StepArguments | None:
+    """Calls ``function(optimizer)`` from a step's pre-hook, or returns arguments whose closure does so at its end."""
 
-    The work of other hooks is part of the graph. During capture, Seamark's hooks run twice, which is harmless.
-    """
+    def extended(closure: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(closure)
+        def then_function(*given: Any, **given_by_name: Any) -> Any:
+            loss = closure(*given, **given_by_name)
+            function(optimizer)
+            return loss
 
-    def call_own(table: str) -> None:
-        for optimizer in optimizers:
-            for hook in list(getattr(optimizer, table).values()):
-                if getattr(hook, "__module__", "").startswith("seamark."):
-                    hook(optimizer, (optimizer,), {})
+        return then_function
 
-    call_own("_optimizer_step_pre_hooks")
-    yield
-    call_own("_optimizer_step_post_hooks")
+    # Lightning makes the forward and backward pass in a closure, inside of the optimizer's step.
+    if callable(named.get("closure")):
+        return arguments, {**named, "closure": extended(named["closure"])}
+    if len(arguments) > 1 and callable(arguments[1]) and not isinstance(arguments[1], torch.nn.Module):
+        return (arguments[0], extended(arguments[1]), *arguments[2:]), named
+    function(optimizer)
+    return None
+
+
+def call_own_pre_hooks(optimizer: Any) -> None:
+    """Runs the hooks of `before_each_update` for a step that a CUDA graph replays. Other hooks are in the graph."""
+    for hook in list(optimizer._optimizer_step_pre_hooks.values()):
+        if getattr(hook, "__module__", "").startswith("seamark."):
+            hook(optimizer, (optimizer,), {})
 
 
 def skip_frames_of(function: Callable[..., Any]) -> None:

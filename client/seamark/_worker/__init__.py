@@ -3,8 +3,8 @@
 Communication with the agent: ``agent_client``, ``session``, ``notices``, ``call``, ``running_calls`` and
 ``unwrapped_loops``.
 
-Progress and failure detection: ``progress``, ``progress_signs``, ``step_hooks``, ``compute_time``, ``timeouts``,
-``calculated_timeouts``, ``canaries`` and ``hangs``.
+Progress and failure detection: ``progress``, ``progress_signs``, ``steps``, ``updates``, ``compute_time``,
+``timeouts``, ``calculated_timeouts``, ``canaries`` and ``hangs``.
 
 Handling of errors and signals: ``interrupt``, ``fence``, ``frameworks``, ``error_report``, ``outage_report``,
 ``hook_errors``, ``preemption``, ``user_stops`` and ``script_handlers``.

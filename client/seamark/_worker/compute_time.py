@@ -101,7 +101,7 @@ class ComputeTimer:
         self._places = [(0, 0), (-1, -1)]
         self._untimed = list(_waiting_methods())
 
-    def before_update(self, optimizer: Any) -> None:
+    def before_update(self, optimizer: Any, has_closure: bool = False) -> None:
         """Ends or starts a measurement at a step boundary. Call it at the start of every ``optimizer.step()``."""
         if id(optimizer) in self._stepped:
             self._stepped.clear()

@@ -20,10 +20,15 @@ from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
 from seamark._worker.notices import abort_job, tell_user
+from seamark._worker.steps import STEPS
 
 LONGEST_ERROR = 200
 
 _has_failed = False
+
+
+class Unsupported(Exception):
+    """Raised when a run can't be snapshotted. The message is shown to the user after the word "because"."""
 
 
 def has_failed() -> bool:
@@ -65,6 +70,7 @@ def _contained(passing: tuple[type[Exception], ...]) -> Iterator[list[Exception]
         errors.append(error)
         if not _has_failed:
             _has_failed = True
+            STEPS.wake()
             _report(error)
 
 

@@ -18,6 +18,7 @@ import mmap
 import os
 import secrets
 import struct
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -76,13 +77,22 @@ class Area(NamedTuple):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.pwrite(self.fd, _PREAMBLE.pack(count + 1, len(header), zlib.crc32(header)), older)
 
-    def header_writer(self) -> Callable[[bytes], object]:
-        """Returns a faster `write_header` for small per-step updates. Nothing else may write the header meanwhile."""
+    def counter_writer(self) -> Callable[[int], None]:
+        """Returns a fast function that sets the header to a number and the monotonic time, and ignores a full memory.
+
+        Nothing else may write the header meanwhile.
+        """
         (_, older), ((count, _, _), newer) = sorted(self._preambles())
         fd, counts, places = self.fd, itertools.count(count + 1), itertools.cycle((older, newer))
-        return lambda data: os.pwrite(
-            fd, _PREAMBLE.pack(next(counts), len(data), zlib.crc32(data)) + data, next(places)
-        )
+
+        def write(number: int) -> None:
+            data = b"%d %f" % (number, time.monotonic())
+            try:  # noqa: SIM105 - this runs in every step
+                os.pwrite(fd, _PREAMBLE.pack(next(counts), len(data), zlib.crc32(data)) + data, next(places))
+            except OSError:
+                pass
+
+        return write
 
     def append(self, data: bytes) -> None:
         """Appends to an area that is used as a log, whose header stores the log's size. Call it within `locked`."""

@@ -13,6 +13,7 @@ from types import FrameType
 
 from seamark._base.exceptions import RestartInterrupt
 from seamark._worker.notices import tell_user
+from seamark._worker.steps import STEPS
 from seamark._worker.user_stops import ask_for_sigterm
 
 EXIT_CODE = 143
@@ -139,6 +140,7 @@ def _remove_handler() -> None:
 def _on_sigterm(number: int, frame: FrameType | None) -> None:
     global _sigterm_received
     _sigterm_received = True
+    STEPS.wake()
     _schedule()
     if _save is not None and _call_at_ping is None:
         log.warning(

@@ -388,6 +388,18 @@ class ProgressPage:
             at_ping, self.at_ping = self.at_ping, None
             at_ping()
 
+    def finish_step(self, step: int) -> None:
+        """Sets `step` and pings, in one call."""
+        self._words[_STEP] = step
+        if self.at_ping is None:
+            self._words[_PINGS] += 1
+        else:
+            self.ping()
+
+    def count_update(self, *_: object) -> None:
+        """Adds one to `optimizer_steps`. It ignores the arguments with which the optimizer hook calls it."""
+        self._words[_OPTIMIZER_STEPS] += 1
+
     def count_batch(self) -> None:
         """Counts a batch loaded while fast-forwarding a DataLoader. Unlike `ping`, this never triggers a save."""
         self._words[_PINGS] += 1

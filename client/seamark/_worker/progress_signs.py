@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 from seamark._base.environment import TIME_STEPS
 from seamark._torch import gpu
 from seamark._worker.progress import ProgressPage
-from seamark._worker.step_hooks import timed
 
 # A keeper imports torch and this module ahead. Then no replacement has to import the timer.
 if TYPE_CHECKING or "torch" in sys.modules:
     from seamark._worker.compute_time import ComputeTimer
+    from seamark._worker.updates import Updates
 
 SUMMED = 8
 """The number of parameters whose sums serve as a fingerprint of the model's weights."""
@@ -38,23 +38,19 @@ class ProgressSigns:
         self._sums: list[Any] = []
         """Parameter sums from the first optimizer step. They stay on the GPU until a save, so no step blocks."""
         self._timer: ComputeTimer | None = None
+        self._updates: Updates | None = None
         if page.shared and "torch" in sys.modules:
             self._watch_torch(sys.modules["torch"])
 
     def _watch_torch(self, torch: Any) -> None:
-        from torch.optim.optimizer import register_optimizer_step_pre_hook
-
         from seamark._worker.compute_time import ComputeTimer
+        from seamark._worker.updates import UPDATES
 
         if os.environ.get(TIME_STEPS) != "0":
             self._timer = ComputeTimer(self._page)
-
-        def before_step(optimizer: Any, *_: object) -> None:
-            # A counter in compiled code would have it compiled again for each step.
-            if not torch.compiler.is_compiling():
-                self._count_step(optimizer)
-
-        register_optimizer_step_pre_hook(before_step)
+            UPDATES.listen(self._timer.before_update, in_compiled_code=False)
+        UPDATES.listen(self._page.count_update, in_compiled_code=False)
+        self._updates = UPDATES
         # torch.save asks this function for the device of each tensor, and then asks the next one.
         torch.serialization.register_package(-71, lambda storage: self.saved(), lambda storage, location: None)
 
@@ -66,16 +62,15 @@ class ProgressSigns:
         page.has_saved = page.interrupted = False
         if self._timer:
             self._timer.forget()
+        if self._updates:
+            self._updates.listen(self._note_first_updates, in_compiled_code=False)
 
-    @timed
-    def _count_step(self, optimizer: Any) -> None:
-        if self._timer:
-            self._timer.before_update(optimizer)
-        self._page.optimizer_steps += 1
-        if self._page.optimizer_steps <= 2:
-            # Many scripts save the step at which they resume once more, before or after they make it.
-            self._page.has_saved = False
-        if self._page.optimizer_steps == 1:
+    def _note_first_updates(self, optimizer: Any, has_closure: bool) -> None:
+        # Many scripts save the step at which they resume once more, before or after they make it.
+        self._page.has_saved = False
+        if self._updates and self._page.optimizer_steps > 1:
+            self._updates.forget(self._note_first_updates)
+        else:
             trained = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
             # A tensor of another library may have no sum.
             with suppress(Exception):

@@ -47,6 +47,8 @@ class UnwrappedCall(Call):
             self.stamp("first_step")
             if self.state_source and (loops := _unwrapped_loops(self)):
                 loops.report(self)
+            # Later steps have nothing to report, and go straight to the page.
+            vars(self).update(ping=self.page.ping, finished=self.page.finish_step)
         self.page.ping()
 
 

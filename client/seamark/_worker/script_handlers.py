@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from seamark._base.patching import patch
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -71,7 +71,7 @@ def stop_request() -> int:
     if is_job_interrupted():
         return signal.SIGINT
     for number, (step, flags) in _requests.items():
-        if any(is_set() for is_set in flags) if flags else STEP_HOOKS.step - step <= PATIENCE:
+        if any(is_set() for is_set in flags) if flags else STEPS.ended - step <= PATIENCE:
             return number
     return 0
 
@@ -93,7 +93,7 @@ class _Watched:
             return
         _got_sigterm.extend([self] * (number == signal.SIGTERM))
         afterwards = [watcher.before_handler(self.handler) for watcher in list(WATCHERS)]
-        _requests[number] = request = Request(STEP_HOOKS.step, _requests[number].flags if number in _requests else [])
+        _requests[number] = request = Request(STEPS.ended, _requests[number].flags if number in _requests else [])
         try:
             self.handler(number, frame)
         finally:

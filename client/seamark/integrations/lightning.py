@@ -42,7 +42,7 @@ from seamark._worker.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations import auto_resume
-from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._core.trainer_adapter import TrainerAdapter
 from seamark.integrations._lightning.data import go_to, has_random_order, set_order, states_of_loaders
 from seamark.integrations._lightning.loop import (
     fetcher_of,
@@ -144,7 +144,7 @@ def fit(
         # What a script takes from a checkpoint by a hook of its own may be in no snapshot.
         can_have = on_all_ranks(rank_memory() is not None) and not why_not(trainer) and not with_own_loading(trainer)
         run = TrainingRun(call, save_schedule.FOR_FIT(every))
-        attached = stack.enter_context(AttachedTraining(None, run=run)) if can_have else None
+        attached = stack.enter_context(TrainerAdapter(None, run=run)) if can_have else None
         left_out = None
         # With manual optimization, snapshots count batches, and checkpoints count the steps of all optimizers.
         if run.prefers_snapshot(_step_of(newest) if newest and model.automatic_optimization else 0):

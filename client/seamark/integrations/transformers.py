@@ -22,7 +22,7 @@ from seamark._checks.callbacks import name_unsaved
 from seamark._engine.training_run import TrainingRun
 from seamark._worker.notices import tell_user
 from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._core.trainer_adapter import TrainerAdapter
 from seamark.integrations._trainer_checkpoints.directories import directory_of, next_training, tell_of_continuing
 from seamark.integrations._trainer_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark.integrations._trainer_checkpoints.framework_checkpoints import (
@@ -73,7 +73,7 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
     try:
         with contextlib.ExitStack() as stack:
             if not why_not(trainer, is_trial=options.get("trial") is not None):
-                attached = stack.enter_context(AttachedTraining(None, run=callback._run))
+                attached = stack.enter_context(TrainerAdapter(None, run=callback._run))
                 stack.enter_context(TrainerLoop(trainer, attached, is_named=False).attached())
             return _train(trainer, call, directory, options, callback._run)
     finally:

@@ -148,7 +148,7 @@ class Live:
                 self._kept.seeding.before_step(
                     step, is_tensor_parallel=self._is_tensor_parallel, is_watched=is_full_check
                 )
-                self._run.begin_step(self._kept)
+                self._run.begin_step()
                 self._checks.begin_step(is_full_check=is_full_check)
                 yield step
                 if self.step == step:

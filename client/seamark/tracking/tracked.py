@@ -28,6 +28,9 @@ from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import name_repeated_effects
 from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun, explained
+from seamark._resume.duties import Unsavable
+from seamark._resume.lifecycle import Lifecycle, LoopRecord
+from seamark._resume.pending_state import PendingState
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, LoopPosition
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -38,8 +41,7 @@ from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
 from seamark._worker.state_settings import Overhead, StateSettings
-from seamark._worker.step_hooks import STEP_HOOKS
-from seamark.tracking.pending_state import PendingState
+from seamark._worker.steps import STEPS
 
 T = TypeVar("T")
 Site = tuple[str, int]
@@ -140,12 +142,12 @@ class Tracked:
         _watch_checkpoints()
         self._objects = TrackedState(objects, self._position.packed)
         self._objects.epoch = self._position.present_epoch
-        self._check_savable()
-        self._run = run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
-        run.open(directory, "track()")
-        found = run.restore(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
-        self._pending = found and PendingState(found, self._objects, run)
-        """The saved state, until the script reaches the loop in which it is loaded."""
+        if problem := unsavable(self._objects.packed()):
+            raise _cannot_save(problem)
+        self._run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
+        self._lifecycle = Lifecycle(self._run)
+        self._lifecycle.open(LoopRecord(directory), "track()")
+        self._lifecycle.find_state(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
         self.batch_index = 0
         self._is_in_epochs = False
 
@@ -206,9 +208,9 @@ class Tracked:
         self, items_from: Callable[[PendingState | None], Iterable[T]], site: Site, *, saves: bool
     ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
-        is_outer = not self._is_in_epochs
+        is_outer, lifecycle, run = not self._is_in_epochs, self._lifecycle, self._run
         with self._running(is_outer=is_outer):
-            saved = self._pending
+            saved = lifecycle.pending
             if saved and (self._position.place.outer, self._position.place.inner) < (
                 saved.place.outer,
                 saved.place.inner,
@@ -219,12 +221,10 @@ class Tracked:
             self._load(site, has_counted=self._position.epoch is None or self._position.epoch.taken > 1)
             first = self.step
             for item in items:
-                if self.step == self._run.first_step + 1:
-                    self._check_savable()
-                self._run.before_step(self._objects)
+                lifecycle.step_begins()
                 yield item
-                self._run.after_step(self._objects)
-                if self.step == self._run.first_step + 1 and self._objects.variables:
+                lifecycle.step_ended()
+                if run.step == run.first_step + 1 and self._objects.variables:
                     own = [self._position.epoch, *self._position.loaders]
                     but = [id(batches.loader) for batches in own if batches]
                     self._objects.variables.name_iterators(but, "take batches from state.data() or state.epoch()")
@@ -257,26 +257,28 @@ class Tracked:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
             first, begin = 0, None
-            if self._pending:
-                saved = self._pending.place
+            if pending := self._lifecycle.pending:
+                saved = pending.place
                 if saved.outer > self._position.place.outer:
-                    self._pending.pass_loop()
+                    pending.pass_loop()
                     return
                 first = saved.epoch
                 if saved.inner and first < count:
                     _name_repeated_effects(site, has_counted=first > 0)
-                    begin = self._pending.saved.get("begin_of_the_epoch")
-                    self._pending.go_back_to(begin)
+                    begin = pending.saved.get("begin_of_the_epoch")
+                    pending.go_back_to(begin)
                 else:
                     self._load(site, has_counted=True)
                 if first >= count:
                     self._name_end(f"{first} epochs")
+            # It refers to the whole saved state.
+            del pending
             self._is_in_epochs = True
             for epoch in range(first, count):
                 self._position.place = LoopPlace(self._position.place.outer, epoch)
                 self._position.epoch_begin, begin = begin or self._objects.moment(), None
                 yield epoch
-                self._run.count_step(self._objects)
+                self._lifecycle.step_left()
                 self._load(site, has_counted=True)
             if first < count:
                 self._position.place, self._position.epoch_begin = LoopPlace(self._position.place.outer, count), None
@@ -304,23 +306,29 @@ class Tracked:
     @contextlib.contextmanager
     def _running(self, *, is_outer: bool) -> Iterator[None]:
         """Tracks the state and the loop position while a loop runs, and cleans up when it exits."""
-        self._run.count_step(self._objects)
+        self._lifecycle.step_left()
         place = self._position.place
         self._position.place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
         own = self._position.place
         try:
-            with self._run.running(self._objects):
+            with explained():
+                if is_outer:
+                    self._lifecycle.loop_entered()
+                else:
+                    self._objects.begin_loop()
                 if self._objects.variables is None:
                     self._objects.keep_variables(Variables(Baseline(Scopes(), self._given, self._objects.has_whole)))
                 yield
+        except Unsavable as error:
+            raise _cannot_save(error.problem) from None
         finally:
             # If a variable holds the loop, it is closed late, perhaps while the next one runs.
             if (self._position.place.outer, 0 if is_outer else self._position.place.inner) == (own.outer, own.inner):
-                self._run.count_step(self._objects)
+                self._lifecycle.step_left()
                 self._close_epoch()
                 if is_outer:
                     self._is_in_epochs, self._position.epoch_begin = False, None
-                    self._run.leave()
+                    self._lifecycle.loop_left()
 
     def _close_epoch(self) -> None:
         """Closes the current epoch's iterator, so that the loader's workers exit as they would without Seamark."""
@@ -329,7 +337,9 @@ class Tracked:
             epoch.close()
 
     def _end_loop(self, *, saves: bool, is_outer: bool) -> None:
-        self._run.agree_on_end(self._objects)
+        self._lifecycle.loop_exhausted()
+        self._lifecycle.confirm_end()
+        self._objects.before_snapshot()
         self._close_epoch()
         place = self._position.place
         if is_outer:
@@ -339,24 +349,23 @@ class Tracked:
 
     # --- the state -----------------------------------------------------------------------------------------
 
-    def _check_savable(self) -> None:
-        if problem := unsavable(self._objects.packed()):
-            raise TypeError(f"seamark.track() can't save {problem}")
-
     def _load(self, site: Site, *, has_counted: bool) -> None:
         """Loads the pending saved state into the tracked objects, if there is one."""
-        pending, self._pending = self._pending, None
-        if pending:
-            pending.load(self._position.loaders)
+        if self._lifecycle.pending:
+            self._lifecycle.position_reached(self._position.loaders)
             _name_repeated_effects(site, has_counted=has_counted)
-            self._call.stamp("state_ready")
+
+
+def _cannot_save(problem: str) -> TypeError:
+    return TypeError(f"seamark.track() can't save {problem}")
 
 
 @functools.cache
 def _watch_checkpoints() -> None:
     def note(obj: object = None, f: object = None, *_: object, **__: object) -> None:
         # pickle calls torch.save for each tensor, with a buffer.
-        STEP_HOOKS.has_saved |= not isinstance(f, io.BytesIO)
+        if not isinstance(f, io.BytesIO):
+            STEPS.note_save()
 
     before_call(torch, "save", note)
 

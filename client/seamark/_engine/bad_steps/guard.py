@@ -32,8 +32,9 @@ from seamark._engine.bad_steps.verdicts import (
     mode_from,
     regrouped,
 )
+from seamark._engine.pacing import NEVER
 from seamark._state.checksums import content_of
-from seamark._state.finite import Scan, has_floats
+from seamark._state.finite import FLOATS, Scan, has_floats
 from seamark._state.schema import Shard
 from seamark._state.trained import Trained, trained_tensors
 from seamark._state.training_state import TrainingState
@@ -48,6 +49,7 @@ EXEMPT = "never finite "
 """`HISTORY` and `EXEMPT` are name prefixes of per-rank areas in a run's host memory."""
 MOST_GRADIENTS = 256
 """The maximum number of steps for which a rank keeps the sum of its local gradient."""
+REAL_FLOATS = {dtype for dtype in FLOATS if dtype.is_floating_point}
 
 
 class StateCheck:
@@ -141,7 +143,7 @@ class StepGuard:
             return
         if self._good is None:
             self._begin(step)
-        self._note_gradient()
+        self.note_gradient()
         if step in self._history.skipped:
             skipping.begin(self._state)
 
@@ -159,6 +161,12 @@ class StepGuard:
         """Returns whether ``step`` needs a snapshot regardless of cost, to locate a bad step or to get past one."""
         case = self._history.case
         return (case is not None and case.examines(step)) or step - 1 in self._history.skipped
+
+    def next_step(self, step: int) -> int:
+        """Returns the first step after ``step`` that is skipped or that `needs` a snapshot, or an earlier one."""
+        if self._history.case:
+            return step + 1
+        return min((max(skipped, step + 1) for skipped in self._history.skipped if skipped >= step), default=NEVER)
 
     @property
     def has_case(self) -> bool:
@@ -189,7 +197,7 @@ class StepGuard:
         """
         if self._good is None:
             return None
-        self._note_gradient()
+        self.note_gradient()
         gradients = list(self._gradients)
         self._gradients.clear()
         waiting = self._state.gradients() if accumulates and not self._is_scaled() else []
@@ -256,13 +264,14 @@ class StepGuard:
 
         def note(parameter: torch.Tensor) -> None:
             gradient = parameter.grad
-            if gradient is not None and has_floats(gradient) and gradient.is_floating_point():
+            if gradient is not None and gradient.dtype in REAL_FLOATS and gradient.layout is torch.strided:
                 newest[:] = [gradient.detach().sum(dtype=torch.float32)]
 
         hook = min(first, key=torch.numel).register_post_accumulate_grad_hook(note)
         weakref.finalize(self, hook.remove).atexit = False
 
-    def _note_gradient(self) -> None:
+    def note_gradient(self) -> None:
+        """Keeps the local gradient sum of the step that has ended. Call it before each step."""
         if self._newest:
             self._gradients.append(self._newest.pop())
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -21,7 +22,7 @@ from seamark._state import legacy
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.passes import Pass, Passes
+from seamark._state.loaders.passes import Passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.random_numbers import (
     drawn_from,
@@ -33,7 +34,7 @@ from seamark._state.random_numbers import (
 from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
 from seamark._worker.notices import tell_user
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
 
 Batch = TypeVar("Batch")
 
@@ -65,7 +66,7 @@ class Batches(Generic[Batch]):
         call: str = "live.data()",
     ) -> None:
         watch_loaders()
-        self._call = call
+        self.call = call
         self._loader = loader
         self._seed = seed
         self._rank = rank
@@ -76,8 +77,9 @@ class Batches(Generic[Batch]):
         self._seconds = 0.0
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
-        self._step, self._serves_each_step = STEP_HOOKS.step, False
-        self._only_pass: Pass | None = None
+        self._step, self._serves_each_step = STEPS.ended, False
+        self._is_plain = False
+        """Whether the loader skips to its position, so that only the RNG states of its last batches matter."""
         self._needs_later_state = False
         self._keeps_batches = False
         """Whether the iterable caches and repeats earlier batches, which must then be reloaded identically."""
@@ -95,7 +97,7 @@ class Batches(Generic[Batch]):
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
-        position, STEP_HOOKS.observe = legacy.with_states(position), True
+        position, STEPS.is_observed = legacy.with_states(position), True
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
         if self._return_to(position, on_all_ranks):
@@ -173,7 +175,7 @@ class Batches(Generic[Batch]):
     @property
     def _name(self) -> str:
         own = type(getattr(self._loader, "dataset", self._inner)).__name__
-        return f"the loader of {next((found.dataset_name for found in self._passes), own)} in {self._call}"
+        return f"the loader of {next((found.dataset_name for found in self._passes), own)} in {self.call}"
 
     # --- the way back --------------------------------------------------------------------------------------
 
@@ -248,7 +250,7 @@ class Batches(Generic[Batch]):
             return "load without workers: the workers had kept their own copy of the data set since the first epoch"
         if any(found.is_persistent for found in self._passes) or getattr(self._loader, "persistent_workers", False):
             return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
-        if self._seed is None and self._call.startswith("live"):
+        if self._seed is None and self.call.startswith("live"):
             return "leave out seed=None in call.live()"
         if len(wanted.draws) >= COMPARED:
             return "shuffle only at the start of an epoch, or with a generator that is an attribute of the sampler"
@@ -297,7 +299,7 @@ class Batches(Generic[Batch]):
     def _pass_over(self, until: int, progress: replay.ReplayProgress) -> None:
         assert self._batches is not None
         began = time.monotonic()
-        with self._passes.taking(is_one_batch=False), self._random_numbers(self._position.taken):
+        with self._passes.taking(), self._random_numbers(self._position.taken):
             for taken in range(self._position.taken, until):
                 next(self._batches)
                 progress.after(taken + 1)
@@ -307,46 +309,53 @@ class Batches(Generic[Batch]):
     # --- the batches ---------------------------------------------------------------------------------------
 
     def _next_in_epoch(self) -> Batch:
-        entered = time.perf_counter()
-        if self._step != STEP_HOOKS.step:
-            self._step, self._serves_each_step = STEP_HOOKS.step, self._step == STEP_HOOKS.step - 1
-        if self._only_pass and self._batches is not None and self._serves_each_step and not STEP_HOOKS.observe:
-            # Such a loader skips to its position, so that only the last batches' random numbers matter.
-            unobserved: Batch = self._passes.take_from(self._batches, self._only_pass)
-            self._position = self._position._replace(taken=self._position.taken + 1, total=self._position.total + 1)
-            STEP_HOOKS.seconds += time.perf_counter() - entered - self._only_pass.last_seconds
-            return unobserved
-        with self._passes.taking():
-            # The RNG state at the start of an epoch is always kept. Later, a loader may draw at any batch.
-            may_draw = self._seed is None and type(self._batches) not in _WITHOUT_DRAWS
-            generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
-            batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
-            loading = time.perf_counter() - began
+        entered, batches = time.perf_counter(), self._batches
+        if self._step != STEPS.ended:
+            self._step, self._serves_each_step = STEPS.ended, self._step == STEPS.ended - 1
+        # The last batch of a loader that only some steps use may be long before the next snapshot.
+        is_observed = STEPS.is_observed or not self._serves_each_step or not self._position.taken
+        # The RNG state at the start of an epoch is always kept. Later, a loader may draw at any batch.
+        may_draw = self._seed is None and type(batches) not in _WITHOUT_DRAWS and (is_observed or not self._is_plain)
+        generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
+        if batches is None:
+            batch = self._passes.take(self._begin_epoch)
+        else:
+            fetch: Callable[..., Batch] = next if self._seed is None else self._take
+            batch = self._passes.take(fetch, batches)
+        loading = time.perf_counter() - began
         self._seconds += loading
+        self._position = self._position._replace(taken=self._position.taken + 1, total=self._position.total + 1)
+        drawn = drawn_from(generators) if generators else {}
+        if drawn or is_observed or (len(self._position.digests) > 1 and not self._is_plain):
+            self._record(batch, drawn, is_observed=is_observed)
+        STEPS.hook_seconds += time.perf_counter() - entered - loading
+        return batch
+
+    def _record(self, batch: Batch, drawn: dict[str, Any], *, is_observed: bool) -> None:
+        """Keeps the RNG states that loading the last batch has ``drawn`` from, and that batch's digest if observed."""
         before = self._position
-        taken, draws, oldest = before.taken + 1, before.draws, before.taken + 1 - 2 * COMPARED
-        if generators and (drawn := drawn_from(generators)):
+        taken, draws, oldest = before.taken, before.draws, before.taken - 2 * COMPARED
+        if drawn:
             # A wrapper or a sampler may have drawn for a batch several steps before it is used.
-            ahead = max([COMPARED - 2, *(found.loaded_ahead for found in self._passes)])
+            ahead = self._passes.loaded_ahead(COMPARED - 2)
             draws = {**draws, taken: drawn}
             if len(draws) > ahead + 2:
                 oldest = max(oldest, min(min(draws) + ahead, taken - 1))
                 del draws[min(draws)]
-        elif {found.handed for found in self._passes} == {0}:
+        elif self._passes.are_received():
             # Accelerate sends this rank the batches of rank 0, which keeps the RNG state only for the last ones.
             oldest = taken - 2
-        digests = {count: digest for count, digest in before.digests.items() if count == 1 or count > oldest}
-        # The last batch of a loader that only some steps use may be long before the next snapshot.
-        if STEP_HOOKS.observe or not self._serves_each_step or taken == 1:
+        digests = before.digests
+        if is_observed or len(digests) > 1:
+            digests = {count: digest for count, digest in digests.items() if count == 1 or count > oldest}
+        if is_observed:
             digests[taken] = digest_of_batch(batch)
-        self._position = before._replace(taken=taken, total=before.total + 1, digests=digests, draws=draws)
-        if self._serves_each_step and STEP_HOOKS.observe and taken > 1 and taken - 1 not in before.digests:
+        self._position = before._replace(digests=digests, draws=draws)
+        if self._serves_each_step and STEPS.is_observed and taken > 1 and taken - 1 not in before.digests:
             # Otherwise a restart would load all batches since the snapshot before.
             self._keep_state()
         if taken == 1 and self._seed is None:
-            self._only_pass = self._passes.only_pass_of(self._batches)
-        STEP_HOOKS.seconds += time.perf_counter() - entered - loading
-        return batch
+            self._is_plain = self._passes.is_plain(self._batches)
 
     def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
@@ -376,7 +385,7 @@ class Batches(Generic[Batch]):
         elif self._generator is not None:
             # Not mixed with the rank: some samplers need the same order on all ranks.
             self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
-        self._batches, self._only_pass = iter(self._loader), None
+        self._batches, self._is_plain = iter(self._loader), False
         if not self._position.taken and _has_state(self._loader) and not self._position.states:
             # Without this entry, a later state would count as the first one, and not be compared.
             self._position = self._position._replace(states={0: None})
@@ -434,10 +443,7 @@ class Epoch(Batches[Batch]):
         self._position = Position(epoch=getattr(loader, "iteration", number), is_last_unused=True)
         self._last: list[Batch] = []
 
-    @property
-    def taken(self) -> int:
-        """The number of batches fetched so far in this epoch."""
-        return self._position.taken
+    taken = property(operator.attrgetter("_position.taken"), doc="The number of batches fetched so far in this epoch.")
 
     @functools.cached_property
     def length(self) -> int:
@@ -463,7 +469,7 @@ class Epoch(Batches[Batch]):
 
     def iterator(self) -> Iterator[Batch]:
         """Returns the loader's own iterator, creating it if needed. A caller that consumes it must call `count`."""
-        with self._passes.taking(is_one_batch=False):
+        with self._passes.taking():
             return self._open() if self._batches is None else self._batches
 
     def count(self, taken: int) -> None:
@@ -489,8 +495,7 @@ class Epoch(Batches[Batch]):
         last, self._last, self._later_state = self._last, [], None
         return last if position.is_last_unused else []
 
-    def __next__(self) -> Batch:
-        return super()._next_in_epoch()
+    __next__ = Batches._next_in_epoch
 
     def _next_in_epoch(self) -> Batch:
         # Only the way back comes here.

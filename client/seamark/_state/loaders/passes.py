@@ -18,8 +18,7 @@ import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from time import perf_counter
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.utils.data import IterableDataset
 
@@ -30,7 +29,9 @@ from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
+
+T = TypeVar("T")
 
 FEWEST_SKIPPED = 4
 """The minimum number of batches to skip.
@@ -73,7 +74,6 @@ class Pass:
         handed: the number of batches that the iterator has returned.
         first_real: the first batch that must really be loaded when fast-forwarding to the current position.
         busy_seconds: the average time per worker spent loading batches.
-        last_seconds: the time that torch has taken for the last batch.
     """
 
     can_begin_again = True
@@ -85,14 +85,17 @@ class Pass:
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
         self.handed = self.first_real = self._issued = self.seed = 0
-        self.busy_seconds, self.last_seconds, self.has_ended = 0.0, 0.0, False
+        self.busy_seconds, self.has_ended = 0.0, False
         self.owner: Callable[[], Passes | None] = lambda: None
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
         self._held = None if self.is_persistent else loader
         """Keeps the loader alive until the first batch, in case the script holds only the iterator."""
-        self._in_this_process = Generators({} if workers.count else generators_in(loader.dataset))
+        self._length = 0
+        """The number of batches, for the time after the script has dropped the loader."""
+        generators = {} if workers.count else generators_in(loader.dataset)
+        self._in_this_process, self._draws_here = Generators(generators), bool(generators)
         self._generators: dict[int, States] = dict(workers.latest)
         """Each worker's RNG states before batch `first_real`."""
         self._later: dict[int, tuple[int, States]] = {}
@@ -129,9 +132,7 @@ class Pass:
             self.handed += 1
             return passes.stand_in(self.kind)
         try:
-            began = perf_counter()
             batch = original(iterator)
-            self.last_seconds = perf_counter() - began
         except StopIteration:
             self.has_ended = True
             raise
@@ -139,7 +140,7 @@ class Pass:
             # The script may catch the error of a sample, and go on with the next batch.
             self.handed += 1
             raise
-        if not self.workers.count:
+        if self._draws_here:
             self._later[self.handed] = 0, self._in_this_process.states()
         self.handed += 1
         if passes is None:
@@ -163,11 +164,13 @@ class Pass:
             for path in generators.keys() & begin.get("first generators", {}):
                 set_state(generators[path], begin["first generators"][path])
             self._begin["first generators"] = {path: state_of(generator) for path, generator in generators.items()}
+        self._length = self.length()
         self._packed_begin, self._held = b"", None
 
     def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """See `data_loader.Watcher`."""
-        self.workers.ask_for_reports(iterator)
+        if self.workers.count:
+            self.workers.ask_for_reports(iterator)
         if not self._issued and not self.workers.count:
             # Without workers, a sampler takes its seed with the first batch, which may be steps later.
             put_back_random_numbers(from_bytes(self._saved["begin"]).get("first", {}) if self._saved else {})
@@ -176,7 +179,7 @@ class Pass:
             self._skip_if_due(iterator)
         indices = original(iterator)
         # A worker's indices are given long before the step that uses them.
-        if self.can_skip and (STEP_HOOKS.observe or self.workers.count):
+        if self.can_skip and (STEPS.is_observed or self.workers.count):
             self._orders[self._issued] = _digest_of_indices(indices)
         self._issued += 1
         return indices
@@ -198,18 +201,15 @@ class Pass:
 
         A custom sampler's ``__len__`` is never called, because it may shuffle.
         """
-        parts = [loader := self._loader()]
+        if (loader := self._loader()) is None:
+            return self._length
+        parts = [loader]
         for part in parts:
             parts += [
                 inner for name in ("batch_sampler", "sampler") if (inner := attributes_of(part).get(name)) is not None
             ]
         is_known = all(type(part).__module__.startswith(("torch.", "accelerate.")) for part in parts)
         return _length(loader) if self.can_skip and is_known else 0
-
-    @property
-    def loaded_ahead(self) -> int:
-        """The number of batches from `first_real` on whose indices the sampler has given."""
-        return self._issued - self.first_real
 
     def after_take(self, before: int) -> None:
         """Updates the prefetch estimate after the outer iterable yields a batch.
@@ -220,7 +220,9 @@ class Pass:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
             self._first_take = self._first_take or self.handed - self._offset
             self._ahead = min(max(self._first_take - count, 0), REMEMBERED)
-            self._forget_until(before - self._ahead)
+            if self._orders or self._later:
+                self._forget_until(before - self._ahead)
+            self.first_real = max(self.first_real, before - self._ahead)
 
     def is_used_up(self) -> bool:
         """Whether a wrapper has yielded all batches that it prefetched. Call it once per fetch after the pass ends."""
@@ -294,39 +296,55 @@ class Passes:
         """Whether all open passes can be fast-forwarded without loading the earlier batches."""
         return bool(self._open) and all(found.can_skip for found in self)
 
+    def take(self, fetch: Callable[..., T], *arguments: Any) -> T:
+        """Calls ``fetch`` for one batch of the iterable, and tracks the DataLoader passes that run inside it."""
+        before = {}
+        for number, (found, _) in self._open.items():
+            before[number] = found.handed
+        outer, _thread.passes = getattr(_thread, "passes", None), self
+        try:
+            batch = fetch(*arguments)
+        finally:
+            _thread.passes = outer
+        for number, (found, _) in list(self._open.items()):
+            if found.handed == before.get(number):
+                self._drop_if_used_up(number)
+            else:
+                found.after_take(before.get(number, 0))
+        return batch
+
     @contextlib.contextmanager
-    def taking(self, *, is_one_batch: bool = True) -> Iterator[None]:
-        """Context manager for fetching from the iterable. DataLoader passes that run inside it are tracked here."""
+    def taking(self) -> Iterator[None]:
+        """Like `take`, for a block that creates the iterator or discards any number of batches."""
         before = {number: found.handed for number, (found, _) in self._open.items()}
         outer, _thread.passes = taking_passes(), self
         try:
             yield
         finally:
             _thread.passes = outer
-        for number, (found, iterator) in list(self._open.items()):
-            is_over = found.has_ended or data_loader.watcher_of(iterator()) is not found
-            if is_over and found.handed == before.get(number) and found.is_used_up():
-                del self._open[number]
-            elif is_one_batch:
-                found.after_take(before.get(number, 0))
+        for number, (found, _) in list(self._open.items()):
+            if found.handed == before.get(number):
+                self._drop_if_used_up(number)
 
-    def only_pass_of(self, batches: object) -> Pass | None:
-        """Returns the pass whose iterator is ``batches``, directly or through ``enumerate``.
+    def _drop_if_used_up(self, number: int) -> None:
+        found, iterator = self._open[number]
+        if (found.has_ended or data_loader.watcher_of(iterator()) is not found) and found.is_used_up():
+            del self._open[number]
 
-        Returns None if there is no such pass, or if its length is unknown, as with a custom sampler.
-        """
+    def loaded_ahead(self, at_least: int) -> int:
+        """Returns the most batches of a pass, from its ``first_real`` on, whose indices the sampler has given."""
+        for found, _ in self._open.values():
+            at_least = max(at_least, found._issued - found.first_real)
+        return at_least
+
+    def are_received(self) -> bool:
+        """Whether the batches come from another rank, while this rank's passes have yielded none."""
+        return bool(self._open) and not any(found.handed for found in self)
+
+    def is_plain(self, batches: object) -> bool:
+        """Whether ``batches`` is a pass with one of torch's samplers, directly or through ``enumerate``."""
         iterator = batches.__reduce__()[1][0] if type(batches) is enumerate else batches
-        return next((found for found, own in self._open.values() if own() is iterator and found.length()), None)
-
-    def take_from(self, batches: Iterator[Any], only: Pass) -> Any:
-        """Fetches a batch with less overhead than `taking`. ``only`` is the result of `only_pass_of`."""
-        outer, _thread.passes = taking_passes(), self
-        try:
-            batch = next(batches)
-        finally:
-            _thread.passes = outer
-        only.after_take(only.handed - 1)
-        return batch
+        return any(own() is iterator and found.length() for found, own in self._open.values())
 
     def take_on(self, found: Pass, iterator: Any) -> None:
         """Adds a pass that has begun."""

@@ -14,11 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from seamark._base.shortening import shortened
 from seamark._worker.hook_errors import LONGEST_ERROR
+from seamark._worker.hook_errors import Unsupported as Unsupported
 from seamark.integrations._core.found_trainings import leave_alone
-
-
-class Unsupported(Exception):
-    """Raised when a run can't be snapshotted. The message is shown to the user after the word "because"."""
 
 
 def reason_of(error: Exception) -> str:

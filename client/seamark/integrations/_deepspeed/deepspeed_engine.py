@@ -58,7 +58,7 @@ They include the gradient norm and the learning rate, because a skipped step log
 
 
 class EngineState(NamedTuple):
-    """The state of a DeepSpeed engine, as arguments for ``AttachedTraining.begin``."""
+    """The state of a DeepSpeed engine, as arguments for ``TrainerAdapter.begin``."""
 
     objects: dict[str, Any]
     frozen: list[torch.Tensor]
@@ -73,7 +73,7 @@ def state_of(
     Args:
         engine: the engine, which is about to train.
         schedule: the trainer's LR scheduler, used if the engine has none.
-        holders, frozen: the values that ``AttachedTraining.begin`` would get without DeepSpeed.
+        holders, frozen: the values that ``TrainerAdapter.begin`` would get without DeepSpeed.
 
     Raises:
         Unsupported: see `why_not`.

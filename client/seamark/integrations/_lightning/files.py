@@ -18,7 +18,7 @@ from seamark._base.patching import replaced, wrapped
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._core.trainer_adapter import TrainerAdapter
 from seamark.integrations._lightning.loop import open_without_deleting, package_of, set_version, trained_batches
 
 OLD_NOTE = "lightning.json"
@@ -33,15 +33,15 @@ class Files:
 
     Args:
         trainer: the trainer, which is about to fit.
-        training: provides the run record.
+        adapter: provides the run record.
         continues: whether an earlier process already started this run.
     """
 
-    def __init__(self, trainer: Any, training: AttachedTraining, *, continues: bool) -> None:
-        assert training.recorded is not None
-        self._trainer, self._recorded, self._continues = trainer, training.recorded, continues
-        self._note = f"lightning {training.run.training.number}"
-        self._earlier: dict[str, Any] = gather(self._read(training.directory) if continues and own_rank() == 0 else {})[
+    def __init__(self, trainer: Any, adapter: TrainerAdapter, *, continues: bool) -> None:
+        assert adapter.recorded is not None
+        self._trainer, self._recorded, self._continues = trainer, adapter.recorded, continues
+        self._note = f"lightning {adapter.run.training.number}"
+        self._earlier: dict[str, Any] = gather(self._read(adapter.directory) if continues and own_rank() == 0 else {})[
             0
         ]
         """The data that earlier attempts recorded.

@@ -29,9 +29,9 @@ from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attached import AttachedTraining, refused_together
 from seamark.integrations._core.attaching import Unsupported, attaching, refuse, release_in, with_limits
 from seamark.integrations._core.attributes import SCALARS, Holder
+from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._lightning import loop as inside
 from seamark.integrations._lightning.data import Loaders
 from seamark.integrations._lightning.files import Files
@@ -70,8 +70,8 @@ def _resuming(trainer: Any) -> Iterator[None]:
         elif auto_resume.is_on() or _has_callback(trainer, "AutoResume"):
             with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
                 refuse(why_not(trainer))
-                training = hooks.enter_context(AttachedTraining(_root_of(trainer), _directory_of_command()))
-                hooks.enter_context(AsWithoutSeamark(trainer, training).attached())
+                adapter = hooks.enter_context(TrainerAdapter(_root_of(trainer), _directory_of_command()))
+                hooks.enter_context(AsWithoutSeamark(trainer, adapter).attached())
 
     with contextlib.ExitStack() as stack:
         if not _fitting:
@@ -156,13 +156,14 @@ class FitLoop:
 
     Args:
         trainer: the trainer, with its module and process group set up, which is about to fit.
-        training: manages the snapshots.
+        adapter: has the state and the lifecycle.
     """
 
-    def __init__(self, trainer: Any, training: AttachedTraining) -> None:
-        self._trainer, self._training = trainer, training
+    def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
+        self._trainer, self._adapter = trainer, adapter
+        self._lifecycle = adapter.lifecycle
         self._progress, self._loaders = inside.Progress(trainer), Loaders(trainer)
-        self._has_state, self._is_on = training.run.has_state(), False
+        self._has_state, self._is_on = adapter.run.has_state(), False
         self._saved: Mapping[str, Any] | None = None
         """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
         self._epoch_begin: dict[str, Any] = {}
@@ -190,7 +191,7 @@ class FitLoop:
                 yield
             finally:
                 # They may save the state when the exception has left the training.
-                for callback in trainer.checkpoint_callbacks if self._training.run.is_refused else ():
+                for callback in trainer.checkpoint_callbacks if self._adapter.run.is_refused else ():
                     callback.on_exception = lambda *_: None
 
     def _next_batch(self) -> Any:
@@ -204,10 +205,10 @@ class FitLoop:
         try:
             self._begin()
         except Unsupported as reason:
-            found_trainings.leave_alone(str(reason))
+            self._lifecycle.give_up(str(reason))
 
     def _begin(self, name: str = "") -> None:
-        trainer, training = self._trainer, self._training
+        trainer, adapter = self._trainer, self._adapter
         with refused_together():
             automatic = trainer.lightning_module.automatic_optimization
             # With manual optimization, global_step counts the step of each optimizer.
@@ -215,18 +216,18 @@ class FitLoop:
             objects, holders = self._objects(), self._holders()
         # Outside of a step, the parameters of FSDP1 are plain tensors with this rank's part.
         shard = (own_rank(),) if _is_a(trainer.strategy, "FSDPStrategy") else ()
-        training.begin(name, step, objects, holders, self._beside, shard=shard, loader=trainer.train_dataloader)
-        if self._left_out and training.saved is None:
-            cure = f"remove {training.directory}" if training.directory else "start the job again"
+        adapter.begin(name, step, objects, holders, self._beside, shard=shard, loader=trainer.train_dataloader)
+        if self._left_out and adapter.saved is None:
+            cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
             with explained():
                 raise RestartAbort(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
-        self._is_on, self._saved, self._stepped = True, training.saved, self._optimizers_and_schedules()
-        if self._saved is not None and training.has_ended:
+        self._is_on, self._saved, self._stepped = True, adapter.saved, self._optimizers_and_schedules()
+        if self._saved is not None and adapter.has_ended:
             self._load(is_last=True)
 
     def _start_epoch(self, start: Callable[[], None]) -> None:
         trainer, saved = self._trainer, self._saved
-        if self._training.has_ended:
+        if self._adapter.has_ended:
             raise StopIteration
         if saved is None:
             trainer.fit_loop.setup_data()
@@ -261,36 +262,35 @@ class FitLoop:
 
         advance(_Fetcher(fetcher, next_batch))
         if before and (trainer.global_step != before[0] or not trainer.lightning_module.automatic_optimization):
-            self._training.after_step()
+            self._lifecycle.step_ended()
         else:
-            self._training.ping()
+            self._lifecycle.run.call.ping()
 
     def _before_step(self) -> None:
         if self._stepped and list(map(id, self._stepped)) != list(map(id, self._optimizers_and_schedules())):
             self._stepped = []
-            found_trainings.leave_alone("the script has replaced an optimizer or an LR scheduler")
-            self._training.__exit__(None, None, None)
-        self._training.before_step()
+            self._lifecycle.give_up("the script has replaced an optimizer or an LR scheduler")
+        self._lifecycle.step_begins()
 
     def _validate(self, validation_step: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         if self._is_on:
-            self._training.ping()
+            self._lifecycle.run.call.ping()
         return validation_step(*arguments, **named)
 
     def _check_and_save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
-        self._training.check()
+        self._lifecycle.checkpoint_begins()
         save(*arguments, **named)
 
     def _end(self, on_train_end: Callable[[], None]) -> None:
         # The final state is from before these hooks, so that they can run again as they did the first time.
-        self._training.end(is_early=self._trainer.should_stop)
+        self._adapter.end(is_early=self._trainer.should_stop)
         on_train_end()
 
     # --- the state -----------------------------------------------------------------------------------------
 
     def _load(self, *, is_last: bool) -> None:
         assert self._saved is not None
-        self._training.load(is_last=is_last)
+        self._adapter.load(is_last=is_last)
         self._progress.load(self._saved["progress"])
         self._trainer.lightning_module.hparams.update(self._saved["hyperparameters"])
         if is_last:
@@ -381,9 +381,9 @@ class _Fetcher:
 class AsWithoutSeamark(FitLoop):
     """The `FitLoop` for unchanged scripts. Batches, RNG state and files match those of an uninterrupted run."""
 
-    def __init__(self, trainer: Any, training: AttachedTraining) -> None:
-        super().__init__(trainer, training)
-        self._files = Files(trainer, training, continues=self._has_state or training.has_begun)
+    def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
+        super().__init__(trainer, adapter)
+        self._files = Files(trainer, adapter, continues=self._has_state or adapter.has_begun)
         self._batches: Iterator[Any] | None = None
         self._first_index = 0
         """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
@@ -406,7 +406,7 @@ class AsWithoutSeamark(FitLoop):
         return None if self._has_state else first
 
     def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
-        with self._training.saving():
+        with self._lifecycle.run.call.saving():
             save(*arguments, **named)
 
     def _begin(self, name: str = "") -> None:
@@ -418,15 +418,15 @@ class AsWithoutSeamark(FitLoop):
         super()._start_epoch(start)
 
     def _next_batch(self) -> Any:
-        trainer, training, saved = self._trainer, self._training, self._saved
+        trainer, adapter, saved = self._trainer, self._adapter, self._saved
         if self._batches is None and saved is None:
             self._first_index = inside.next_batch_index(trainer)
-            self._batches = training.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
+            self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
         elif saved is not None:
             loader, self._first_index = self._loaders.of_epoch(saved["loaders"]), saved["first_index"]
             # With another number of ranks, this is not the saved count.
-            done = self._first_index + training.position_in(loader)[1]
-            self._batches = training.epoch(loader, trainer.current_epoch)
+            done = self._first_index + adapter.position_in(loader)[1]
+            self._batches = adapter.epoch(loader, trainer.current_epoch)
             self._load(is_last=True)
             self._loaders.load_generators(saved["loaders"])
             self._files.load(saved["files"])
@@ -471,8 +471,8 @@ class Seeded(Protocol):
 class WithSeeds(FitLoop):
     """The `FitLoop` for Seamark's ``fit``, in which a `Seeded` callback restores the data position."""
 
-    def __init__(self, trainer: Any, training: AttachedTraining, seeded: Seeded, left_out: Any) -> None:
-        super().__init__(trainer, training)
+    def __init__(self, trainer: Any, adapter: TrainerAdapter, seeded: Seeded, left_out: Any) -> None:
+        super().__init__(trainer, adapter)
         self._seeded, self._left_out = seeded, left_out
 
     def _start(self, on_train_start: Callable[[], None]) -> None:

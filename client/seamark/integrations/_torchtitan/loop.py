@@ -20,13 +20,12 @@ from seamark._base.patching import patch, replaced, wrapped
 from seamark._objects.locations import problem_with
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
-from seamark._torch.hooks import replayed_update
 from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
-from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attached import AttachedTraining, refused_together
+from seamark._worker.updates import UPDATES
 from seamark.integrations._core.attaching import Unsupported, attaching, refuse, with_limits
 from seamark.integrations._core.attributes import Holder
+from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
 OF_LOADERS = ("torchtitan.", "torch.utils.data.", "grain.", "datasets.iterable_dataset")
@@ -43,13 +42,13 @@ def attach() -> None:
             is_attached = False
             with attaching(hooks):
                 refuse(why_not(trainer))
-                training = hooks.enter_context(AttachedTraining(Parts(trainer).directory))
-                hooks.enter_context(TitanLoop(trainer, training).attached())
+                adapter = hooks.enter_context(TrainerAdapter(Parts(trainer).directory))
+                hooks.enter_context(TitanLoop(trainer, adapter).attached())
                 hooks.enter_context(_streams_keeping_their_position())
                 is_attached = True
             result = original_train(trainer, *arguments, **named)
             if is_attached:
-                training.end()
+                adapter.end()
         return result
 
     patch(Trainer, "train", train)
@@ -72,8 +71,9 @@ def why_not(trainer: Trainer) -> str:
 class TitanLoop:
     """Takes and restores snapshots during one call of torchtitan's ``trainer.train``."""
 
-    def __init__(self, trainer: Trainer, training: AttachedTraining) -> None:
-        self._kind, self._parts, self._training = type(trainer).__name__, Parts(trainer), training
+    def __init__(self, trainer: Trainer, adapter: TrainerAdapter) -> None:
+        self._kind, self._parts, self._adapter = type(trainer).__name__, Parts(trainer), adapter
+        self._lifecycle = adapter.lifecycle
         self._last_saved = 0
         """The step of the last checkpoint that the trainer has begun in this process."""
 
@@ -99,53 +99,54 @@ class TitanLoop:
     # --- the loop ------------------------------------------------------------------------------------------
 
     def _begin(self, load: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
-        parts, training = self._parts, self._training
+        parts, adapter = self._parts, self._adapter
         # A fault may have torn the newest checkpoint, and that of the last step has only the model.
-        has_snapshot = training.run.prefers_snapshot()
+        has_snapshot = adapter.run.prefers_snapshot()
         is_loaded = not has_snapshot and load(*arguments, **named)
         try:
             with refused_together():
                 holders = {key: Holder(held, never=OF_ONE_PROCESS.get(key, ())) for key, held in parts.holders.items()}
                 name, objects, managed = self._name(), self._objects(), self._managed()
-            training.begin(name, parts.step(), objects, holders, self._beside, managed=managed)
+            adapter.begin(name, parts.step(), objects, holders, self._beside, managed=managed)
         except Unsupported as reason:
-            found_trainings.leave_alone(str(reason))
+            self._lifecycle.give_up(str(reason))
         else:
             self._name_shuffle_buffer()
-        if training.saved is None:
+        if adapter.saved is None:
             return load(*arguments, **named) if has_snapshot else is_loaded
         with _rates_staying_tensors(parts.optimizers):
-            training.load()
-        self._name_lost_checkpoint(training.saved["writing"])
+            adapter.load()
+        self._name_lost_checkpoint(adapter.saved["writing"])
         return True
 
     def _before_step(self, should_continue: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
-        goes_on = not self._training.has_ended and should_continue(*arguments, **named)
+        goes_on = not self._adapter.has_ended and should_continue(*arguments, **named)
         if goes_on:
-            self._training.before_step()
+            self._lifecycle.step_begins()
         return goes_on
 
     def _step(self, train_step: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         result = train_step(*arguments, **named)
-        self._training.after_step()
+        self._lifecycle.step_ended()
         return result
 
     def _update(self, update: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        with replayed_update(self._parts.optimizers):
-            return update(*arguments, **named)
+        for optimizer in self._parts.optimizers:
+            UPDATES.note_replayed(optimizer)
+        return update(*arguments, **named)
 
     def _save(self, checkpoints: Checkpoints, save: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
         step = self._parts.step()
         # The trainer calls this in each step, and most of them write nothing.
         if not checkpoints.is_due(step, any(arguments[1:2]) or named.get("last_step", False)):
             return save(*arguments, **named)
-        self._training.check()
+        self._lifecycle.checkpoint_begins()
         self._last_saved = step
-        with self._training.saving():
+        with self._lifecycle.run.call.saving():
             return save(*arguments, **named)
 
     def _validate(self, validate: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        with self._parts.models[0].register_forward_pre_hook(lambda *_: self._training.ping()):
+        with self._parts.models[0].register_forward_pre_hook(lambda *_: self._lifecycle.run.call.ping()):
             return validate(*arguments, **named)
 
     # --- the state -----------------------------------------------------------------------------------------

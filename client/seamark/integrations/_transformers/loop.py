@@ -27,10 +27,9 @@ from seamark._base.urls import is_url
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attached import AttachedTraining, refused_together
 from seamark.integrations._core.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
 from seamark.integrations._core.attributes import Holder
+from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._deepspeed import deepspeed_engine
 from seamark.integrations._trainer_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
 
@@ -97,14 +96,14 @@ def attach() -> None:
         with contextlib.ExitStack() as hooks:
             with attaching(hooks):
                 refuse(why_not(trainer, is_trial=trial is not None))
-                training = hooks.enter_context(AttachedTraining(trainer.args.output_dir))
+                adapter = hooks.enter_context(TrainerAdapter(trainer.args.output_dir))
                 if is_url(output := trainer.args.output_dir):
                     tell_user(
                         "transformers does not support URLs: it writes its own checkpoints to the local folder "
                         f"{Path(output)}"
                     )
-                hooks.enter_context(TrainerLoop(trainer, training, is_named=True).attached())
-                has_snapshot = training.run.prefers_snapshot()
+                hooks.enter_context(TrainerLoop(trainer, adapter, is_named=True).attached())
+                has_snapshot = adapter.run.prefers_snapshot()
                 resume_from_checkpoint = None if has_snapshot else _usable(resume_from_checkpoint, trainer)
             return run(resume_from_checkpoint)
 
@@ -158,12 +157,13 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     Args:
         trainer: the trainer, which is about to train.
-        training: manages the snapshots.
+        adapter: has the state and the lifecycle.
         is_named: whether to tell the user which trainer auto-resume is attached to.
     """
 
-    def __init__(self, trainer: Trainer, training: AttachedTraining, *, is_named: bool) -> None:
-        self._trainer, self._training, self._is_named = trainer, training, is_named
+    def __init__(self, trainer: Trainer, adapter: TrainerAdapter, *, is_named: bool) -> None:
+        self._trainer, self._adapter, self._is_named = trainer, adapter, is_named
+        self._lifecycle = adapter.lifecycle
         self._history = _History()
         self._is_on = self._has_epoch = False
         self._saved: Mapping[str, Any] | None = None
@@ -179,8 +179,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         trainer, run_epoch, save = self._trainer, self._trainer._run_epoch, self._trainer._save_checkpoint
 
         def save_checkpoint(*arguments: Any, **named: Any) -> None:
-            self._training.check()
-            with self._training.saving():
+            self._lifecycle.checkpoint_begins()
+            with self._lifecycle.run.call.saving():
                 save(*arguments, **named)
 
         trainer.add_callback(self)
@@ -196,7 +196,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Looks for a saved state and starts tracking, once the model and the optimizer are ready."""
-        trainer, training = self._trainer, self._training
+        trainer, adapter = self._trainer, self._adapter
         try:
             with refused_together():
                 objects, holders, frozen, left_out = self._objects(), self._holders(), self._frozen(), set[int]()
@@ -205,7 +205,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                         trainer.deepspeed, objects["schedule"], holders, frozen
                     )
                 name = self._name() if self._is_named else ""
-            training.begin(
+            adapter.begin(
                 name,
                 state.global_step,
                 objects,
@@ -216,12 +216,12 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 loader=given.get("train_dataloader"),
             )
         except Unsupported as reason:
-            found_trainings.leave_alone(str(reason))
+            self._lifecycle.give_up(str(reason))
             return
-        self._is_on, self._saved, self._began = True, training.saved, time.time()
+        self._is_on, self._saved, self._began = True, adapter.saved, time.time()
         if self._saved is not None:
             self._earlier_seconds = self._saved.get("seconds", 0.0)
-            if (ranks := self._saved.get("ranks", args.world_size)) != args.world_size and not training.has_ended:
+            if (ranks := self._saved.get("ranks", args.world_size)) != args.world_size and not adapter.has_ended:
                 tell_user(
                     f"the world size has changed from {ranks} to {args.world_size}. The Trainer keeps its step count "
                     f"and stops at step {state.max_steps} at the latest, as after resume_from_checkpoint. So it may "
@@ -232,7 +232,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             # The script has had these already.
             self._until_loaded.enter_context(replaced(args, eval_on_start=False))
             self._until_loaded.enter_context(replaced(trainer.callback_handler, on_epoch_begin=lambda _, __, c: c))
-            if training.has_ended:
+            if adapter.has_ended:
                 # After its last checkpoint the trainer begins no epoch, but it still computes what train() returns.
                 self._load_ended()
 
@@ -240,19 +240,18 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         """Marks the step as complete, before the trainer logs, evaluates and saves."""
         if self._is_on and not self._has_epoch:
             self._is_on = False
-            found_trainings.leave_alone(f"{type(self._trainer).__name__} has a loop of its own")
-            self._training.__exit__(None, None, None)
-        self._training.after_step()
+            self._lifecycle.give_up(f"{type(self._trainer).__name__} has a loop of its own")
+        self._lifecycle.step_ended()
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         """Reports progress to hang detection for each evaluation batch."""
-        self._training.ping()
+        self._lifecycle.run.call.ping()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Keeps the final state. Called after the trainer has loaded its best model."""
         if self._saved is not None:
             self._load(is_last=True)
-        self._training.end(is_early=self._trainer.state.global_step < self._trainer.state.max_steps)
+        self._adapter.end(is_early=self._trainer.state.global_step < self._trainer.state.max_steps)
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -262,7 +261,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         given |= zip(list(inspect.signature(Trainer._run_epoch).parameters)[1:], in_order, strict=False)
         trainer, saved, loader = self._trainer, self._saved, given["train_dataloader"]
         self._has_epoch, self._epoch, self._skipped = True, given["epoch"], 0
-        if saved is not None and self._training.has_ended:
+        if saved is not None and self._adapter.has_ended:
             trainer.control.should_training_stop = True
             return None
         if saved is not None and self._epoch < saved["epoch"]:
@@ -294,7 +293,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             self._load(is_last=False)
             trainer.state.epoch = self._epoch
         trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
-        done = self._skipped + self._training.position_in(loader)[1]
+        done = self._skipped + self._adapter.position_in(loader)[1]
         # With another number of ranks, the position may be in the middle of a step.
         done -= done % trainer.args.gradient_accumulation_steps
         return {"epochs_trained": self._epoch, "steps_trained_in_current_epoch": done, "resume_from_checkpoint": ""}
@@ -303,9 +302,9 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         first()
         if self._saved is not None:
             self._history.load(self._saved["history"], self._trainer.state.log_history)
-        batches, self._saved = self._training.epoch(loader, self._epoch), None
+        batches, self._saved = self._adapter.epoch(loader, self._epoch), None
         for batch in batches:
-            self._training.before_step()
+            self._lifecycle.step_begins()
             yield batch
 
     def _speed_metrics(
@@ -318,7 +317,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     def _load(self, *, is_last: bool) -> None:
         assert self._saved is not None
-        self._training.load(is_last=is_last)
+        self._adapter.load(is_last=is_last)
         self._history.load(self._saved["history"], self._trainer.state.log_history)
 
     def _load_ended(self) -> None:

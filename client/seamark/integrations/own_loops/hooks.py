@@ -60,7 +60,7 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
         yield
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
-            RUN.is_unfinished = True
+            RUN.keep_state()
             hide_own_frames()
             # A script may go on after one of its helper programs has failed.
             if RUN.trainings or RUN.saved or COMMAND in os.environ or not launched.is_below_launcher():
@@ -84,7 +84,8 @@ def _watch_processes() -> None:
     def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
         code = run(*arguments, **named)
         # A child of mp.spawn ends with 0 also when it is interrupted, because its parent has died.
-        RUN.is_unfinished |= code != 0 or not module.parent_process().is_alive()
+        if code != 0 or not module.parent_process().is_alive():
+            RUN.keep_state()
         if RUN.trainings and not RUN.is_unfinished:
             code = RUN.exit_code()
             RUN.finish()
@@ -106,13 +107,8 @@ def _watch_processes() -> None:
 def _watch_deepspeed() -> None:
     from seamark.integrations._deepspeed.custom_loop import watch_engines
 
-    def report_skipped_update(optimizer: Any) -> None:
-        if loop_hooks._is_script():
-            with contained():
-                loop_hooks.tracker().before_update(optimizer)
-
     with contained():
-        watch_engines(report_skipped_update)
+        watch_engines(loop_hooks.report_update)
 
 
 def _watch_safetensors() -> None:

@@ -17,7 +17,7 @@ from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
 from seamark._state.variables.kinds import SCALARS, Kind, kind_of, restarts_at_iter
 from seamark._torch.group import own_rank
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
 
 MOST_ITERATORS = 64
 """The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
@@ -120,8 +120,8 @@ class ScriptIterators:
         ):
             return function(*arguments)
         followed = followed or self._follow(first)
-        followed.in_step = 1 + followed.in_step * (followed.step == STEP_HOOKS.step)
-        followed.step, followed.is_exhausted = STEP_HOOKS.step, False
+        followed.in_step = 1 + followed.in_step * (followed.step == STEPS.ended)
+        followed.step, followed.is_exhausted = STEPS.ended, False
         try:
             if followed.in_step <= BUSY or followed.items.has_data_loader:
                 return next(followed.items)

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from seamark._state.encoding import NotCopied, to_bytes
+from seamark._state.encoding import NotCopied, from_bytes, to_bytes
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loop_position import packed_position, unpacked_position
 from seamark._state.random_numbers import get_random_numbers
@@ -79,7 +79,7 @@ class _Items(Epoch[Any]):
     def beginning(self) -> Iterator[None]:
         """Context manager for evaluating the header and creating the iterator, which may shuffle or start a pass."""
         states = get_random_numbers()
-        with self._passes.taking(is_one_batch=False):
+        with self._passes.taking():
             yield
         self._position = self._position._replace(random_numbers=states)
 
@@ -125,6 +125,11 @@ class Level:
         self.weights: set[int] = set()
         """The weight digests that ``unseen_updates`` has collected since the last update."""
         self._yields_optimizers, self._nodes_at_entry = False, autograd_nodes()
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """The site's name and `number`, which identify this execution in another attempt."""
+        return self.site.name, self.number
 
     def close(self) -> None:
         """Releases the iterable, its iterator and the script's frame. Call it when the loop exits."""
@@ -177,6 +182,16 @@ class Level:
             return to_bytes(self.packed() | {"variables": self.variables, "final variables": final})
         except NotCopied:  # the state of a loader may have any objects
             return to_bytes(self.packed() | {"position": tuple(self.items.position()._replace(states={}))})
+
+    def plan(self, plan: list[Saved]) -> None:
+        """Prepares to resume from ``plan[0]``. The remaining entries are the loops nested inside this one."""
+        self.saved = saved = plan[0]
+        self.entry, self.top, self.ended, self.trains = saved["entry"], saved["top"], list(saved["ended"]), True
+        inner = [[from_bytes(ended) | {"has_ended": True}] for ended in saved["ended"]]
+        if plan[1:]:
+            inner.append(plan[1:])
+        self.planned = {(found[0]["site"], found[0]["number"]): found for found in inner}
+        self.has_inner = bool(inner or self.top)
 
     def go_to(self, saved: Saved, later_state: Callable[[], object]) -> list[Any]:
         """Skips the completed iterations, and returns the saved iteration's item like ``Epoch.go_before_last``."""

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any
 from seamark._base.environment import WORKER
 from seamark._base.patching import after_call, before_call
 from seamark._worker.hook_errors import contained
-from seamark._worker.step_hooks import timed
 from seamark.integrations.own_loops import headers
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.runs import file_hooks
 from seamark.integrations.runs.run import RUN
 
 if TYPE_CHECKING:
+    from seamark._torch.hooks import BackwardHook
     from seamark.integrations.own_loops.tracker import Tracker
 
 cold: set[str] = set()
@@ -38,6 +38,7 @@ optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 _script: tuple[int, int] | None = None
 """The process and the thread that run the script, once it has imported torch."""
 _tracker: Tracker | None = None
+_backward_hook: BackwardHook
 
 
 class _Hooks(ModuleType):
@@ -109,10 +110,25 @@ def tracker() -> Tracker:
     """Returns this process's loop tracker, creating it on first use. Call it only after torch is imported."""
     global _tracker
     if _tracker is None:
+        from seamark._worker.updates import UPDATES
         from seamark.integrations.own_loops.tracker import Tracker
 
-        _tracker = Tracker(cold, sites, optimizers)
+        _tracker = Tracker(cold, sites, optimizers, _backward_hook, _script)
+        UPDATES.listen(_tracker.on_optimizer_step, in_compiled_code=True)
     return _tracker
+
+
+def report_update(optimizer: Any) -> None:
+    """Reports an update that torch's optimizer hook may not see, because a loss scaler may skip it."""
+    if _is_script():
+        with contained():
+            tracker().before_update(optimizer)
+
+
+def _create_tracker() -> None:
+    if not is_compiling() and _is_script():
+        with contained():
+            tracker()
 
 
 def _join_group(store: Any, ranks: int) -> None:
@@ -124,6 +140,7 @@ def _join_group(store: Any, ranks: int) -> None:
     if _script and _script[0] != os.getpid() and WORKER in os.environ:
         _script, _tracker = (os.getpid(), threading.get_ident()), None
         cold.clear()
+        _backward_hook.is_enabled = True
         RUN.follow_fork()
     if RUN.pid:
         RUN.offer(store, ranks)
@@ -131,41 +148,34 @@ def _join_group(store: Any, ranks: int) -> None:
 
 def watch_torch() -> None:
     """Installs the hooks in torch that find a training loop. Call it when the script has imported torch."""
-    global _script, is_compiling, _is_under_compiler
+    global _script, _backward_hook, is_compiling, _is_under_compiler
     import torch
-    from torch.optim.optimizer import register_optimizer_step_pre_hook
 
     from seamark._torch import hooks
     from seamark._torch.group import after_each_default_group
 
-    @timed
-    def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
-        if _script == (os.getpid(), threading.get_ident()):
-            try:
-                tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
-            except Exception:
-                with contained():
-                    raise
+    def note_optimizer(optimizer: Any) -> None:
+        optimizers.add(optimizer)
+        _create_tracker()
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
         """Counts ``GradScaler.step`` as an update, as even an overflow changes the scale and the data position."""
-        if not is_compiling() and _is_script() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
-            before_update(optimizer, (), {})
+        if not is_compiling() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
+            report_update(optimizer)
 
     def before_backward(outputs: Any) -> None:
-        if _script and _script[0] == os.getpid() and (_tracker is None or _tracker.needs_backward_passes):
+        if _script and _script[0] == os.getpid():
             with contained():
                 tracker().before_backward(outputs, is_in_script=_is_script())
 
     _script = os.getpid(), threading.main_thread().ident or 0
     is_compiling, _is_under_compiler = torch.compiler.is_compiling, hooks.compiler_callback
     cold.clear()
-    register_optimizer_step_pre_hook(hooks.never_compiled(before_update))
     before_call(torch.amp.GradScaler, "step", before_scaled_update)
-    hooks.before_each_backward(before_backward)
-    after_call(torch.optim.Optimizer, "__init__", optimizers.add)
+    _backward_hook = hooks.BackwardHook(before_backward)
+    after_call(torch.optim.Optimizer, "__init__", note_optimizer)
     # The tracker watches all loaders, also those that begin a pass before the first loop.
-    after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
+    after_call(torch.utils.data.DataLoader, "__init__", lambda _: _create_tracker())
     after_each_default_group(_join_group)
     file_hooks.watch_saves(torch, "save", "f")
     file_hooks.watch_loads(torch, "load", "f")

@@ -22,7 +22,7 @@ from typing import Any, Self
 from seamark._base.patching import patch
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
-from seamark._worker.step_hooks import STEP_HOOKS
+from seamark._worker.steps import STEPS
 from seamark.integrations.runs import own_saves
 from seamark.integrations.runs.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
 from seamark.integrations.runs.record import Kind
@@ -70,7 +70,8 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
     def save_unless_protected(*arguments: Any, **named: Any) -> Any:
         given, outputs = arguments[1] if len(arguments) > 1 else named.get(path_name), RUN.outputs
         # pickle calls torch.save for each tensor, with a buffer.
-        STEP_HOOKS.has_saved |= RUN.is_in_custom_loop and not isinstance(given, io.BytesIO)
+        if RUN.is_in_custom_loop and not isinstance(given, io.BytesIO):
+            STEPS.note_save()
         if path := _of_script(given):
             outputs.make_again(path)
             if outputs.is_protected(path, is_checkpoint=True):
@@ -91,7 +92,10 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
 
     def load_first_version(*arguments: Any, **named: Any) -> Any:
         given, outputs = arguments[0] if arguments else named.get(path_name), RUN.outputs
-        is_open, is_watched = isinstance(given, io.BufferedReader), outputs.is_replaying or not outputs.phase % 2
+        is_open, is_watched = (
+            isinstance(given, io.BufferedReader),
+            outputs.is_replaying or not outputs.stage.is_training,
+        )
         if is_watched and (path := _of_script(getattr(given, "name", "") if is_open else given)):
             if not is_open and (kept := outputs.first_version(path)):
                 named.pop(path_name, None)
@@ -206,7 +210,7 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
         if "+" in str(mode):
             if _last_part(file) in outputs.own_names and (path := _of_script(file)):
                 outputs.seals.before_write(path)
-        elif not outputs.phase % 2 and _may_concern_run(_last_part(file)) and (path := _of_script(file)):
+        elif not outputs.stage.is_training and _may_concern_run(_last_part(file)) and (path := _of_script(file)):
             _before_read(path, file)
             file = outputs.first_version(path) or file
         return original(file, mode, *more, **named)
@@ -251,7 +255,7 @@ def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **na
         return original(path, flags, *more, **named)
     flags &= ~(os.O_EXCL * RUN.outputs.is_hidden(real))
     RUN.outputs.make_again(real)
-    if flags & os.O_TRUNC and RUN.outputs.phase % 2 and RUN.outputs.is_protected(real):
+    if flags & os.O_TRUNC and RUN.outputs.stage.is_training and RUN.outputs.is_protected(real):
         return memfd_create("discarded")
     is_new, descriptor = not os.path.lexists(real), original(path, flags, *more, **named)
     RUN.outputs.add(real, "text", is_new=is_new)
@@ -297,7 +301,7 @@ def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
     if outputs.is_link(source):
         src = source = os.path.realpath(source)
     outputs.make_again(target)
-    is_done = outputs.phase > 0 and source in outputs.journal.first and target in outputs.journal.first
+    is_done = outputs.stage > 0 and source in outputs.journal.first and target in outputs.journal.first
     if outputs.must_stay(source) or (is_done and not os.path.lexists(source) and os.path.lexists(target)):
         return
     kind: Kind = "directory" if os.path.isdir(source) else "checkpoint" if target.endswith(STATES) else "binary"

@@ -41,40 +41,42 @@ class Journal:
         self.first: dict[str, Wrote] = {}
         self.marks = defaultdict[str, set[str]](set)
         self.has_updated = any(note.name == UPDATED for note in only(Note, events))
-        self._last_phases: dict[str, int] = {}
-        """For each path, the latest phase in which it or anything below it was written."""
+        self._last_stages: dict[str, int] = {}
+        """For each path, the latest stage in which it or anything below it was written."""
         for mark in only(Marked, events):
             self.marks[mark.mark].add(absolute(mark.path))
         for event in only(Wrote, events):
             path = absolute(event.path)
             known = self.first.setdefault(path, event)
             # Another rank may have been quicker to note the same file.
-            known.is_new |= event.is_new and event.phase == known.phase
+            known.is_new |= event.is_new and event.stage == known.stage
             for each in (path, *ancestors(path)):
-                self._last_phases[each] = max(event.phase, self._last_phases.get(each, 0))
+                self._last_stages[each] = max(event.stage, self._last_stages.get(each, 0))
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
-        self._last_writes = {absolute(each.path) for each in last if each.phase % 2 and each.kind != "checkpoint"}
+        self._last_writes = {
+            absolute(each.path) for each in last if each.stage.is_training and each.kind != "checkpoint"
+        }
 
     def has(self, path: str) -> bool:
         """Whether the run has written a path, or anything in it."""
-        return path in self._last_phases
+        return path in self._last_stages
 
-    def is_changed_after(self, path: str, phase: int) -> bool:
-        """Whether the run has written a path, or anything in it, in a later phase."""
-        return self._last_phases.get(path, 0) > phase
+    def is_changed_after(self, path: str, stage: int) -> bool:
+        """Whether the run has written a path, or anything in it, in a later stage."""
+        return self._last_stages.get(path, 0) > stage
 
     def is_log(self, path: str) -> bool:
         """Whether a file is a log, which is truncated to the restored step on resume."""
         return any(path in self.marks[mark] for mark in ("log", "table", "events"))
 
-    def outputs(self, phase: int) -> set[str]:
-        """The outputs that did not exist when this phase began for the first time."""
+    def outputs(self, stage: int) -> set[str]:
+        """The outputs that did not exist when this stage began for the first time."""
         with_inputs = {directory for path in self.marks["input"] for directory in ancestors(path)}
-        new = {path: each for path, each in self.first.items() if each.is_new and each.phase >= phase}
+        new = {path: each for path, each in self.first.items() if each.is_new and each.stage >= stage}
         outputs = {
             path
             for path, each in new.items()
-            if self.is_changed_after(path, phase) or (each.kind in ("directory", "link") and self.is_note(path))
+            if self.is_changed_after(path, stage) or (each.kind in ("directory", "link") and self.is_note(path))
             if path not in with_inputs and not self._is_flag(path)
         }
         # Before any update, the script may be no training, and may resume from its own files.
@@ -100,7 +102,7 @@ class Journal:
         alike = [
             path
             for path, each in sorted(self.first.items(), key=lambda item: item[1].rank != new.rank)
-            if each.is_new and (each.kind, each.phase, each.pattern) == (new.kind, new.phase, new.pattern)
+            if each.is_new and (each.kind, each.stage, each.pattern) == (new.kind, new.stage, new.pattern)
             if (each.has_time and new.has_time) or (each.rank == new.rank and each.kind == "directory")
         ]
         path = next((path for path in alike if path not in taken), "")
@@ -109,8 +111,8 @@ class Journal:
         if new.has_time:
             return path
         # Several names that differ in a number are those of classes, shards or folds.
-        is_output = self.is_changed_after(path, new.phase) or (self.has_updated and self.is_note(path))
-        return path if len(alike) == 1 and new.phase == 0 and is_output else ""
+        is_output = self.is_changed_after(path, new.stage) or (self.has_updated and self.is_note(path))
+        return path if len(alike) == 1 and new.stage == 0 and is_output else ""
 
     def _is_shared_day(self, path: str) -> bool:
         """Whether ``path`` is a per-day directory, like Hydra's, that jobs share and that has a folder per run."""
@@ -122,7 +124,7 @@ class Journal:
 
         A script that tests its recovery writes a tiny file just before it fails, so that it fails only once.
         """
-        if path not in self._last_writes or self.is_log(path) or not self.first[path].phase % 2:
+        if path not in self._last_writes or self.is_log(path) or not self.first[path].stage.is_training:
             return False
         return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG
 

@@ -52,7 +52,7 @@ def _apply(name: str, apply: Callable[[Any], object]) -> None:
 
 def _next_run(library: str) -> tuple[str, str | None]:
     """Returns the `Note` name for the logger run that the script is opening, and its earlier id, if any."""
-    if RUN.pid != os.getpid() or (RUN.outputs.phase % 2 and _counts[library]):
+    if RUN.pid != os.getpid() or (RUN.outputs.stage.is_training and _counts[library]):
         # A restart skips the earlier iterations of the loop, so the runs that it opens can't be counted.
         return "", None
     _counts[library] += 1

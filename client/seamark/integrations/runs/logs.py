@@ -89,7 +89,7 @@ class Logs:
     """Tracks and truncates the log files of this process. An I/O error in doing so never stops training.
 
     Args:
-        note_write: records in the run record that the current phase writes a file.
+        note_write: records in the run record that the current stage writes a file.
     """
 
     def __init__(self, record: RunRecord, journal: Journal, note_write: Callable[[str], None]) -> None:
@@ -132,7 +132,7 @@ class Logs:
         self._mark(path, "events")
 
     def note_writes(self) -> None:
-        """Notes that the present phase writes the open files and the logs, without opening them."""
+        """Notes that the present stage writes the open files and the logs, without opening them."""
         for path in self._open_paths() | self._marked:
             self._note_write(path)
 

@@ -19,7 +19,7 @@ from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
 from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.logs import Logs
-from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, TrainingStarted, Wrote, only
+from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
 
 MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
@@ -43,7 +43,7 @@ class Outputs:
         hides: whether to hide their outputs from the setup code. It is False if the script needs its own checkpoint.
 
     Attributes:
-        phase: the current phase, as in `Wrote`.
+        stage: the part of the script that is running.
         is_replaying: whether the script is rerunning code before it reaches the saved step.
         hidden_names, own_names: the base names of the hidden paths and of the written paths, for fast checks.
         links: maps each new name that this process has symlinked to the earlier path.
@@ -59,13 +59,13 @@ class Outputs:
         self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
         self._states = [record.absolute(training.directory) for training in only(TrainingStarted, earlier)]
-        self.phase, self.is_replaying, self.is_on = 0, bool(earlier), True
+        self.stage, self.is_replaying, self.is_on = Stage(0), bool(earlier), True
         self.hidden_names, self.own_names = set[str](), set(map(os.path.basename, journal.first))
         self.links: dict[str, str] = {}
         self.own_checkpoints: list[str] = []
         self._hidden, self._made_again, self._written = set[str](), set[str](), dict[str, int]()
         self._removed, self._noted = set[str](), set[object]()
-        self._counts = Counter[object]((each.kind, each.phase % 2) for each in journal.first.values())
+        self._counts = Counter[object]((each.kind, each.stage.is_training) for each in journal.first.values())
         self._snapshot_at = self._later_weights_since = 0.0
         self._rewritten: list[str] = []
         self._diverted: list[tuple[str, IO[bytes], weakref.ref[Any]]] = []
@@ -73,21 +73,21 @@ class Outputs:
         self._concealed: set[str] = set()
         """The hidden paths that the script has looked for."""
         for path, each in journal.first.items():
-            if each.kind == "checkpoint" and each.phase % 2:
+            if each.kind == "checkpoint" and each.stage.is_training:
                 script_files.note_checkpoint(path)
-        self.enter(0)
+        self.enter(Stage(0))
 
-    # --- the phases ----------------------------------------------------------------------------------------
+    # --- the stages ----------------------------------------------------------------------------------------
 
-    def enter(self, phase: int) -> None:
-        """Switches to ``phase``, and updates which outputs are hidden. Call it when a training loop starts or ends."""
-        self.phase = phase
+    def enter(self, stage: Stage) -> None:
+        """Switches to ``stage``, and updates which outputs are hidden. Call it when a training loop starts or ends."""
+        self.stage = stage
         self.stop_hiding()
         self.end_later_weights()
-        if phase % 2:
+        if stage.is_training:
             self.logs.note_writes()
         elif self.is_replaying and self._hides:
-            self._hidden = self.journal.outputs(phase) - self._made_again
+            self._hidden = self.journal.outputs(stage) - self._made_again
             self.hidden_names = set(map(os.path.basename, self._hidden))
 
     def stop_hiding(self) -> None:
@@ -166,12 +166,12 @@ class Outputs:
             self._concealed |= self._hidden & {path}
         return path in self._hidden
 
-    def concealed_checkpoints(self, phase: int) -> list[str]:
-        """Returns the checkpoints of an earlier job's ``phase`` that the script has looked for, and could not see."""
+    def concealed_checkpoints(self, stage: int) -> list[str]:
+        """Returns the checkpoints of an earlier job's ``stage`` that the script has looked for, and could not see."""
         return [
             path
             for path, each in self.journal.first.items()
-            if each.kind == "checkpoint" and each.phase == phase and each.job != self._record.job
+            if each.kind == "checkpoint" and each.stage == stage and each.job != self._record.job
             if not self._concealed.isdisjoint((path, *ancestors(path))) and os.path.exists(path)
         ]
 
@@ -179,7 +179,7 @@ class Outputs:
         """Returns the entries to omit from a listing of ``directory``."""
         self._follow_others()
         paths = {os.path.join(directory, name) for name in self.hidden_names.intersection(entries)} & self._hidden
-        made = {path for path in paths if os.path.isdir(path) and self.journal.first[path].phase == self.phase}
+        made = {path for path in paths if os.path.isdir(path) and self.journal.first[path].stage == self.stage}
         others = (
             path
             for name in entries
@@ -197,16 +197,16 @@ class Outputs:
 
         Returns an empty string if ``path`` itself should be read.
         """
-        is_after_training = self.phase and not self.phase % 2 and self.is_own(path) and not self.is_hidden(path)
+        is_after_training = self.stage.is_after_training and self.is_own(path) and not self.is_hidden(path)
         # After Ctrl-C the loop has not finished, and the resumed run must read the version that it writes later.
-        return self.first_reads.before_read(path, self.phase) if is_after_training and not is_job_interrupted() else ""
+        return self.first_reads.before_read(path, self.stage) if is_after_training and not is_job_interrupted() else ""
 
     def before_load(self, path: str) -> None:
-        """Records that rerun code loads a checkpoint from a later phase. After the initial setup, it also warns."""
-        if not self.is_replaying or self.is_hidden(path) or not self.journal.is_changed_after(path, self.phase):
+        """Records that rerun code loads a checkpoint from a later stage. After the initial setup, it also warns."""
+        if not self.is_replaying or self.is_hidden(path) or not self.journal.is_changed_after(path, self.stage):
             return
         self.own_checkpoints.append(path)
-        if self.phase:
+        if self.stage:
             tell_user(
                 f"code that runs again on resume has loaded {path}, which a later training loop has overwritten, so "
                 "its result may differ from that of an undisturbed run: give each training loop its own file"
@@ -224,14 +224,14 @@ class Outputs:
         # The copy of the configuration would name a link, which is removed at the end.
         names_link = bool(self.links) and path.endswith((".yaml", ".log")) and self.journal.is_note(path)
         # What the code between two trainings has written is a result. The first set-up may pass on an address.
-        since = self.phase - (self.phase > 0 and self.phase % 2 == 0)
+        since = self.stage - 1 if self.stage.is_after_training else self.stage
         return self._hides and (self.journal.is_changed_after(path, since) or names_link) and self._is_behind()
 
     def must_stay(self, path: str) -> bool:
         """Whether the code that runs now must not delete or rename a path."""
         if not self._is_of_earlier_attempt(path):
             return False
-        is_output = self.journal.is_changed_after(path, self.phase) or any(path in ancestors(at) for at in self._states)
+        is_output = self.journal.is_changed_after(path, self.stage) or any(path in ancestors(at) for at in self._states)
         # Compiled code or another job may have written it.
         return (is_output or (self._is_recent(path) and not self.is_fresh(path))) and self._is_behind()
 
@@ -260,7 +260,7 @@ class Outputs:
 
     def link_to_first(self, path: str, kind: Kind) -> bool:
         """Symlinks ``path`` to the output that the first attempt created under another name. Returns whether it did."""
-        if not self.is_replaying or self.phase % 2 or path in self.journal.first or os.path.lexists(path):
+        if not self.is_replaying or self.stage.is_training or path in self.journal.first or os.path.lexists(path):
             return False
         first = self.journal.first_name(self._event(path, kind, is_new=True), self._made_again)
         if first and kind == "directory" and self.has_training:
@@ -295,23 +295,23 @@ class Outputs:
 
     def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
         """Records a write."""
-        if kind == "checkpoint" and self.phase % 2:
+        if kind == "checkpoint" and self.stage.is_training:
             script_files.note_checkpoint(path)
-        if kind == "checkpoint" or (kind == "text" and (not self.phase or self.is_own(path))):
+        if kind == "checkpoint" or (kind == "text" and (not self.stage or self.is_own(path))):
             self.seals.before_write(path)
         if self._later_weights_since and kind in ("binary", "checkpoint"):
             self._rewritten.append(path)
-        is_repeated = self.is_replaying and not is_new and self.journal.is_changed_after(path, self.phase)
-        if self._written.get(path) == self.phase or is_repeated:
+        is_repeated = self.is_replaying and not is_new and self.journal.is_changed_after(path, self.stage)
+        if self._written.get(path) == self.stage or is_repeated:
             return
-        group, directory = (kind, self.phase % 2), os.path.dirname(path)
+        group, directory = (kind, self.stage.is_training), os.path.dirname(path)
         if path not in self._written and path not in self.journal.first:
             if self._counts[group] >= MOST_PATHS or (self._counts[directory] >= MOST_IN_DIRECTORY and not group[1]):
                 return
             self._counts.update((group, directory))
-        self._written[path] = self.phase
+        self._written[path] = self.stage
         self.own_names.add(os.path.basename(path))
-        if path not in self.journal.first or (self.phase and not self.journal.is_changed_after(path, self.phase - 1)):
+        if path not in self.journal.first or (self.stage and not self.journal.is_changed_after(path, self.stage - 1)):
             self._record.add(self._event(path, kind, is_new=is_new and path not in self._removed))
 
     def is_own(self, path: str) -> bool:
@@ -320,7 +320,7 @@ class Outputs:
 
     def add_input(self, path: str) -> None:
         """Marks a file that the setup code wrote and now reads as an input, such as a download or a cache."""
-        if self._written.get(path) == self.phase and path not in self._noted and not self.phase % 2:
+        if self._written.get(path) == self.stage and path not in self._noted and not self.stage.is_training:
             self._noted.add(path)
             self._record.add(Marked(self._record.portable(path), "input"))
 
@@ -330,15 +330,15 @@ class Outputs:
         A repeated step may remove an old checkpoint a second time, which must not fail.
         """
         pattern = names.pattern_of(self._record.portable(path))
-        is_again = self.phase % 2 == 1 and pattern in self._removals and path not in self._removed
+        is_again = self.stage.is_training and pattern in self._removals and path not in self._removed
         if not os.path.lexists(path):
             self._removed.update([path] * is_again)
-            return is_again or (self.is_replaying and self.phase > 0 and path in self.journal.first)
+            return is_again or (self.is_replaying and self.stage > 0 and path in self.journal.first)
         self.first_reads.before_change(path, is_in_place=False)
-        if len(self._removed) < MOST_PATHS and (self.phase % 2 or not os.path.isdir(path)):
+        if len(self._removed) < MOST_PATHS and (self.stage.is_training or not os.path.isdir(path)):
             self._removed.add(path)
         is_noted = pattern in self._noted or pattern in self._removals or len(self._noted) > MOST_PATHS
-        if self.phase % 2 and not is_noted and (self.is_own(path) or os.lstat(path).st_size):
+        if self.stage.is_training and not is_noted and (self.is_own(path) or os.lstat(path).st_size):
             self._noted.add(pattern)
             self._record.add(Note("removed", pattern))
         return False
@@ -351,7 +351,7 @@ class Outputs:
 
         A launcher learns only from the record that its ranks have resumed.
         """
-        if not self.phase:
+        if not self.stage:
             self._follow_others()
         return self.is_replaying
 
@@ -360,7 +360,7 @@ class Outputs:
         self._hidden -= {
             self._record.absolute(each.path) for each in only(Marked, present) if each.mark == "made again"
         }
-        if not self.phase and any(note.name == RESUMED for note in only(Note, present)):
+        if not self.stage and any(note.name == RESUMED for note in only(Note, present)):
             self.end_replay()
 
     def _is_recent(self, path: str) -> bool:
@@ -368,7 +368,7 @@ class Outputs:
 
     def _event(self, path: str, kind: Kind, *, is_new: bool) -> Wrote:
         name = self._record.portable(path)
-        if self.phase % 2:
-            return Wrote(name, kind, self.phase, is_new)
+        if self.stage.is_training:
+            return Wrote(name, kind, int(self.stage), is_new)
         has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())
-        return Wrote(name, kind, self.phase, is_new, names.pattern_of(name, socket.gethostname()), has_time)
+        return Wrote(name, kind, int(self.stage), is_new, names.pattern_of(name, socket.gethostname()), has_time)

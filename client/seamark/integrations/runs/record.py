@@ -69,11 +69,40 @@ class TrainingStarted(Event):
     fingerprint: RunFingerprint | None = None
 
 
+class Stage(int):
+    """A part of the script: 0 is the setup, 1 the first training loop, 2 the code after it, and so on."""
+
+    @classmethod
+    def setup(cls, finished_loops: int) -> Stage:
+        """Returns the stage of the code that follows this many training loops."""
+        return cls(2 * finished_loops)
+
+    @classmethod
+    def training(cls, finished_loops: int) -> Stage:
+        """Returns the stage of the training loop that follows this many others."""
+        return cls(2 * finished_loops + 1)
+
+    @property
+    def finished_loops(self) -> int:
+        """The number of training loops before this stage."""
+        return self // 2
+
+    @property
+    def is_training(self) -> bool:
+        """Whether this stage is a training loop."""
+        return self == Stage.training(self.finished_loops)
+
+    @property
+    def is_after_training(self) -> bool:
+        """Whether this stage is the code after a training loop."""
+        return self > 0 and not self.is_training
+
+
 class Wrote(Event):
     """Records that the script created or changed a path.
 
     Attributes:
-        phase: 0 during setup, 1 in the first training loop, 2 after it, and so on.
+        phase: the number of the `stage`. The field's name is part of the stored format.
         is_new: whether the path did not exist.
         pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
     """
@@ -84,6 +113,11 @@ class Wrote(Event):
     is_new: bool = False
     pattern: int = 0
     has_time: bool = False
+
+    @property
+    def stage(self) -> Stage:
+        """The part of the script that wrote the path."""
+        return Stage(self.phase)
 
 
 class Marked(Event):

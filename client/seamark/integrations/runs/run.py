@@ -34,7 +34,7 @@ from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
-from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, TrainingStarted, Wrote, only
+from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.stored_records import has_peers
 
 KEY = "seamark/run"
@@ -55,9 +55,7 @@ class ScriptRun:
         has_state: whether a snapshot or checkpoint is expected to exist.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
-        is_unfinished: whether the saved state must be kept when this process exits.
         is_refused: whether the job was aborted before its script ran.
-        cancel_save: cancels a background write, which would recreate the removed directory.
     """
 
     def __init__(self) -> None:
@@ -67,8 +65,10 @@ class ScriptRun:
         self.saved: list[TrainingStarted] = []
         self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
-        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_unfinished = self.is_refused = False
-        self.cancel_save: Callable[[], None] = lambda: None
+        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
+        self._keeps_state = self._has_running_trainer = False
+        self._cancel_save: Callable[[], None] = lambda: None
+        """Cancels a background write, which would recreate the removed directory."""
         self._argv: Sequence[str] = ()
         self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
         self._store: Any = None
@@ -114,7 +114,7 @@ class ScriptRun:
             try:
                 self._read(number)
             except (RestartAbort, StoreError) as error:
-                self.is_unfinished = self.is_refused = True
+                self._keeps_state = self.is_refused = True
                 abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
                 abort_job(abort.reason)
                 raise abort from None
@@ -183,7 +183,7 @@ class ScriptRun:
             own = (
                 record.absolute(each.path)
                 for each in only(Wrote, earlier)
-                if each.kind == "checkpoint" and each.phase % 2
+                if each.kind == "checkpoint" and each.stage.is_training
             )
             newest = max(map(os.path.getmtime, filter(os.path.exists, own)), default=0.0)
             self.has_state = saved_at > 0
@@ -237,17 +237,32 @@ class ScriptRun:
             self.notes[name] = value
             self.record.add(Note(name, value))
 
-    def end_set_up(self) -> None:
+    def begin_training(self, *, is_custom_loop: bool = False) -> None:
         """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
+        self.is_in_custom_loop = is_custom_loop
         self.note(UPDATED)
-        self.outputs.enter(self.outputs.phase | 1)
+        self.outputs.enter(Stage.training(self.outputs.stage.finished_loops))
         if not self.saved:
             self.outputs.start_over()
 
+    def add_training(self, training: TrainingStarted, directory: str) -> None:
+        """Adds a training loop that this process has reached. ``directory`` is the run's directory on rank 0."""
+        self.directory = directory
+        if self.pid:
+            self.trainings.append(training)
+
+    def cancel_at_exit(self, cancel_save: Callable[[], None]) -> None:
+        """Has the background write of the latest training loop cancelled before the finished run is removed."""
+        self._cancel_save = cancel_save
+
     def end_training(self) -> None:
-        """Switches to the phase after a training loop. Call it however the loop exits."""
+        """Switches to the setup after a training loop. Call it however the loop exits."""
         self.is_in_custom_loop = False
-        self.outputs.enter(2 * len(self.trainings))
+        self.outputs.enter(Stage.setup(len(self.trainings)))
+
+    def note_trainers(self, *, have_ended: bool) -> None:
+        """Records whether all trainers of this process have reached their last step."""
+        self._has_running_trainer = not have_ended
 
     def leave_unprotected(self) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``."""
@@ -257,13 +272,22 @@ class ScriptRun:
 
     # --- the end -------------------------------------------------------------------------------------------
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the saved state must be kept when this process exits."""
+        return self._keeps_state or self._has_running_trainer
+
+    def keep_state(self) -> None:
+        """Records that the script has failed or was interrupted, so that the run is not finished."""
+        self._keeps_state = True
+
     def exit_code(self) -> int:
         """Returns the exit code for a script that ended without an error. It is 0 only if the run has finished."""
         if self.pid != os.getpid() or not (self.saved or self.trainings):
             return 0
         number = signal.SIGTERM if preemption.has_sigterm() else script_handlers.stop_request()
         if number == signal.SIGTERM:
-            self.is_unfinished = True
+            self._keeps_state = True
             return preemption.EXIT_CODE
         if number:
             why = f"the script has stopped after {signal.Signals(number).name}. The same command resumes the run"
@@ -277,7 +301,7 @@ class ScriptRun:
             )
         else:
             return 0
-        self.is_unfinished = True
+        self._keeps_state = True
         if not is_job_interrupted():
             abort_job(f"the run has not finished: {why}")
         return ABORT_EXIT_CODE
@@ -298,7 +322,7 @@ class ScriptRun:
             return
         if is_job_interrupted():
             return
-        self.is_unfinished, self.outputs.is_on = True, False
+        self._keeps_state, self.outputs.is_on = True, False
         # The shell script that has chosen a name may go on to use it.
         named = {os.path.abspath(word.rpartition("=")[2]) for word in self._argv[1:]}
         named |= {parent for path in named for parent in ancestors(path)}
@@ -308,7 +332,7 @@ class ScriptRun:
         if not self.trainings:
             self.remove_links(links)
             return
-        self.cancel_save()
+        self._cancel_save()
         self.record.wait_for_uploads()
         self.record.add(Note(FINISHED, links), uploads=False)
         if has_peers():

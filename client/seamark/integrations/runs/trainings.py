@@ -14,14 +14,17 @@ from torch import nn
 from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, SAME_RUN, TRAINER_DIR
 from seamark._base.exceptions import RestartAbort
+from seamark._engine.training_run import TrainingRun
+from seamark._resume.lifecycle import LoopRecord
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
+from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import directory, loggers, names
 from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark.integrations.runs.outputs import RESUMED
-from seamark.integrations.runs.record import Note, RunRecord, TrainingStarted, only, read_events
+from seamark.integrations.runs.record import DamagedRecord, Note, RunRecord, Stage, TrainingStarted, only, read_events
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
 
 SAMPLED_WEIGHTS = 4
@@ -42,7 +45,7 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
     for name, loader in loaders.items():
         with contextlib.suppress(Exception):  # a stream has no length
             built[f"the length of {name}"] = str(len(loader))
-    if RUN.outputs.phase < 2:
+    if not RUN.outputs.stage.finished_loops:
         weights = [weight for model in models for weight in model.parameters() if weight.ndim > 1]
         built[WEIGHTS] = f"#{digest_of_batch(weights[:: -1 - len(weights) // SAMPLED_WEIGHTS])}"
     return built | dict(settings)
@@ -56,7 +59,7 @@ def packed_files() -> PackedState:
     return entries(logs=sizes, taken_at=time.time())
 
 
-class RecordedTraining:
+class RecordedTraining(LoopRecord):
     """The entry of one training loop in the run record. Without ``--auto-resume``, each trainer has its own record.
 
     Args:
@@ -78,29 +81,29 @@ class RecordedTraining:
         loop, known = loop or ("", len(RUN.trainings)), {each.loop: each for each in (*RUN.saved, *RUN.trainings)}
         self._saved = saved = next((each for each in RUN.saved if each.loop == loop), None)
         number, state = known[loop].number if loop in known else len(known), ""
-        was_there = saved is not None
+        was_there, of_run = saved is not None, RUN.directory
         if own_rank() == 0:
             if RUN.pid and not record.places:
-                RUN.directory = directory.create(RUN.directory, record.job)
+                of_run = directory.create(of_run, record.job)
             state = (
-                f"{RUN.directory}/loop-{number + 1}" if loop[0] else self._of_trainer(number, output, name, is_first)
+                f"{of_run}/loop-{number + 1}" if loop[0] else self._of_trainer(of_run, number, output, name, is_first)
             )
             # Lightning's state may be in the run's own directory.
-            was_there = was_there or (directory.exists(state) and urls.real(state) != RUN.directory)
-        told = gather((record.host, RUN.directory, state, was_there))
-        hosts, (_, RUN.directory, self.directory, self.was_there) = [host for host, *_ in told], told[0]
+            was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
+        told = gather((record.host, of_run, state, was_there))
+        hosts, (_, of_run, self.directory, self.was_there) = [host for host, *_ in told], told[0]
         self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
         place, output = (path and record.portable(urls.real(path)) for path in (self.directory, output))
         self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
         self._event.prefers_newer = name == names.DIRECTORY
         self._event.fingerprint = saved.fingerprint if saved else None
         if RUN.pid and not RUN.trainings:
-            self._add_place(RUN.directory)
-            with directory.locking(RUN.directory, record.job):
+            self._add_place(of_run)
+            with directory.locking(of_run, record.job):
                 pass
             if self._leads_host:
                 record.add(Note(RANKS, hosts.count(record.host)))
-        RUN.trainings += [self._event] * bool(RUN.pid)
+        RUN.add_training(self._event, of_run)
 
     def open(self, *, has_begun: bool) -> None:
         """Reads the earlier notes, and adds this training loop to the record.
@@ -143,8 +146,15 @@ class RecordedTraining:
         """Converts a path to the mount-independent form stored in the record."""
         return self._record.portable(urls.real(path))
 
-    def accept(self, built: dict[str, str], *, has_state: bool) -> None:
+    def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
+        RUN.cancel_at_exit(run.save_canceller)
+        built = dict(built)
+        if has_state and self._event.loop[0] and self._saved is None:
+            raise DamagedRecord(RUN.directory, f"it does not name the loop that has saved {self.directory}")
+        if has_state and RUN.outputs.own_checkpoints:
+            # These are the checkpoint's settings, and no edit of the script that a note should name.
+            state.state.settings.first = {}
         if not has_state and self._event.loop[0] and RUN.pid:
             self._restart_for_own_checkpoint()
         now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
@@ -175,10 +185,10 @@ class RecordedTraining:
         Training would start from step 0 and overwrite that checkpoint. Whether a state is complete and intact shows
         only here, when all ranks have read it.
         """
-        own = RUN.outputs.concealed_checkpoints(2 * self._event.number + 1) if self.is_last_saved else []
+        own = RUN.outputs.concealed_checkpoints(Stage.training(self._event.number)) if self.is_last_saved else []
         if path := next(filter(None, gather(own[-1] if own else "")), ""):
             RUN.note(UNPROTECTED)
-            RUN.is_unfinished = True
+            RUN.keep_state()
             # The first exit ends the other ranks, so all hosts need the note before it.
             gather(None)
             tell_user(
@@ -186,6 +196,22 @@ class RecordedTraining:
                 f"own {os.path.relpath(path)}"
             )
             raise SystemExit(FAILED)
+
+    def name_earlier_run(self) -> None:
+        """Tells the user how to discard the state that an earlier job has left."""
+        if own_rank() == 0:
+            place = RUN.directory if self._event.loop[0] else self.directory
+            cure = f"remove {place} or use --from-scratch" if RUN.pid else f"remove {place}"
+            tell_user(f"an earlier run has left that state: to start again, {cure}")
+
+    def begin_rerun(self, snapshot_at: float) -> None:
+        """Protects the outputs from the code that runs again with later weights."""
+        if RUN.pid:
+            RUN.outputs.begin_later_weights(snapshot_at)
+
+    def mark_unprotected(self) -> None:
+        """Lets a later attempt see the script's own checkpoints."""
+        RUN.leave_unprotected()
 
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
@@ -202,18 +228,18 @@ class RecordedTraining:
             with contextlib.suppress(OSError):
                 _name_unused(directory.unused_states(RUN.directory, self._record))
 
-    def _of_trainer(self, number: int, output: str, name: str, is_first: bool) -> str:
+    def _of_trainer(self, of_run: str, number: int, output: str, name: str, is_first: bool) -> str:
         chosen = os.environ.get(TRAINER_DIR) if is_first else None
         if self._saved and self._saved.output and not chosen and self._joins_first_output(self._saved, output):
             return urls.relative(self._record.absolute(self._saved.directory))
         usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
         if urls.is_url(usual) and RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen:
-            return f"{RUN.directory}/trainer-{number + 1}"
+            return f"{of_run}/trainer-{number + 1}"
         is_of_old_release = directory.saved_at(usual) and not only(TrainingStarted, read_events(usual))
         if is_of_old_release or not RUN.pid:
             return usual
         if os.environ.get(CHECKPOINT_DIR) and not chosen:
-            return f"{RUN.directory}/trainer-{number + 1}"
+            return f"{of_run}/trainer-{number + 1}"
         return usual + f"-{names.checksum(task):08x}" * bool(task)
 
     def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:

@@ -73,24 +73,24 @@ class FirstReads:
     """
 
     def __init__(self, record: RunRecord) -> None:
-        self._record, self._phases, self._replaced = record, dict[str, set[int]](), set[tuple[str, int]]()
+        self._record, self._stages, self._replaced = record, dict[str, set[int]](), set[tuple[str, int]]()
 
-    def before_read(self, path: str, phase: int) -> str:
-        """Returns the preserved copy that ``phase`` originally read, or an empty string to read ``path`` itself."""
-        if not self._record.local_places or (path, phase) in self._replaced:
+    def before_read(self, path: str, stage: int) -> str:
+        """Returns the preserved copy that ``stage`` originally read, or an empty string to read ``path`` itself."""
+        if not self._record.local_places or (path, stage) in self._replaced:
             return ""
-        self._phases.setdefault(path, set()).add(phase)
-        return kept if os.path.exists(kept := self._kept(path, phase)) else ""
+        self._stages.setdefault(path, set()).add(stage)
+        return kept if os.path.exists(kept := self._kept(path, stage)) else ""
 
     def before_change(self, path: str, *, is_in_place: bool) -> None:
-        """Preserves ``path`` for the phases that read it, before the script overwrites, renames or removes it."""
-        for phase in self._phases.pop(path, ()):
-            self._replaced.add((path, phase))
-            if not os.path.exists(kept := self._kept(path, phase)):
+        """Preserves ``path`` for the stages that read it, before the script overwrites, renames or removes it."""
+        for stage in self._stages.pop(path, ()):
+            self._replaced.add((path, stage))
+            if not os.path.exists(kept := self._kept(path, stage)):
                 with contextlib.suppress(OSError):
                     is_linked = not is_in_place and os.stat(path).st_dev == os.stat(os.path.dirname(kept)).st_dev
                     (os.link if is_linked else shutil.copyfile)(path, unfinished := f"{kept}.{os.getpid()}")
                     os.rename(unfinished, kept)
 
-    def _kept(self, path: str, phase: int) -> str:
-        return f"{self._record.places[0]}/read-{phase}-{checksum(self._record.portable(path)):08x}"
+    def _kept(self, path: str, stage: int) -> str:
+        return f"{self._record.places[0]}/read-{stage}-{checksum(self._record.portable(path)):08x}"

@@ -32,10 +32,12 @@ def attempt(directory, schedule=None, **options):
 
 def train(run, state, steps):
     for _ in range(steps):
-        run.before_step(state)
+        run.vote_and_snapshot(state)
+        run.begin_step()
         run.snapshots.last_vote()
         wait_for_writes()
-        run.after_step(state)
+        run.count_step(state)
+        run.training.note_finished(run.step)
 
 
 def test_peers_come_before_the_memory_and_that_before_the_disk(memory, tmp_path, monkeypatch):
@@ -112,8 +114,9 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
     finally:
         sys.setprofile(None)
 
-    way = {("tracking", "_engine"), ("_engine", "_storage"), ("_storage", "_state"), ("_storage", "checkpointing")}
+    way = {("_resume", "_engine"), ("_engine", "_storage"), ("_storage", "_state"), ("_storage", "checkpointing")}
     assert way <= {call[:2] for call in calls}
     # The file's writer asks where each tensor is in the slot, and at the end whether the slot is still unchanged.
     upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}
-    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check"}
+    # The optimizer hook calls those who have subscribed to it.
+    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", "ReplayCheck.before_update"}

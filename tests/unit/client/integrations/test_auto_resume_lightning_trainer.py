@@ -33,7 +33,7 @@ from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._worker import preemption
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations._core import attached
+from seamark.integrations._core import trainer_adapter
 from seamark.integrations._lightning import loop as lightning_loop
 from seamark.integrations.lightning import AutoResume, fit
 from support import one_rank
@@ -73,7 +73,7 @@ def new_process():
 def _own_process(monkeypatch, memory, tmp_path):
     # The tests count repeated steps, and these are so short that the default would leave snapshots out.
     monkeypatch.setenv("SEAMARK_MAX_OVERHEAD", "none")
-    monkeypatch.setattr(attached, "_remove_at_exit", lambda pid: None)
+    monkeypatch.setattr(trainer_adapter, "_remove_at_exit", lambda pid: None)
     monkeypatch.setattr(os, "environ", os.environ.copy())
     monkeypatch.chdir(tmp_path)
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
@@ -510,7 +510,7 @@ def test_what_is_not_supported_is_named_and_trains_as_without_it(callback, reaso
 
     compare(script_with(callback, model=OneSchedule))
     assert [reason in note and "without auto-resume" in note for note in notes(caplog)] == [True]
-    assert all(has_ended for directory, has_ended in attached._has_ended.items() if os.getcwd() in directory)
+    assert all(has_ended for directory, has_ended in trainer_adapter._has_ended.items() if os.getcwd() in directory)
 
 
 def test_a_loader_whose_state_cannot_be_saved_is_named(caplog):

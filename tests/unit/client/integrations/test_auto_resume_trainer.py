@@ -19,7 +19,7 @@ from transformers import EarlyStoppingCallback, PretrainedConfig, Trainer, Train
 from seamark._base.environment import MEMORY_FD
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.integrations._core import attached
+from seamark.integrations._core import trainer_adapter
 from seamark.integrations.transformers import AutoResume
 from support.one_rank import Unsaved, end_job, new_process
 
@@ -33,9 +33,9 @@ def at_exit(monkeypatch, memory, tmp_path):
     """Each test is a process of its own. Gives the functions that would be called at its exit."""
     # The tests count repeated steps, and these are so short that the default would leave snapshots out.
     monkeypatch.setenv("SEAMARK_MAX_OVERHEAD", "none")
-    monkeypatch.setattr(attached, "_has_ended", {})
-    monkeypatch.setattr(attached, "atexit", SimpleNamespace(register=(functions := []).append))
-    attached._remove_at_exit.cache_clear()
+    monkeypatch.setattr(trainer_adapter, "_has_ended", {})
+    monkeypatch.setattr(trainer_adapter, "atexit", SimpleNamespace(register=(functions := []).append))
+    trainer_adapter._remove_at_exit.cache_clear()
     monkeypatch.chdir(tmp_path)
     new_process()
     yield functions
@@ -250,7 +250,7 @@ def test_a_job_after_one_that_was_lost_behind_its_training_has_its_result_or_say
 ):
     def script(**options):
         new_process()
-        attached._has_ended.clear()
+        trainer_adapter._has_ended.clear()
         trainer = made(AutoResume(), logging_steps=4, save_strategy="epoch")
         return outcome(trainer, trainer.train(**options))
 

@@ -302,7 +302,7 @@ def test_a_restore_names_an_object_that_has_not_taken_its_state(trial, tmp_path:
         "_state.variables.variables.Variables.packed",
         "_state.tracked_state.TrackedState.moment",
         "_engine.pacing.Pacing.plan",
-        "integrations.own_loops.replay_check.ReplayCheck.before_update",
+        "_resume.replay_check.ReplayCheck._record",
     ],
 )
 def test_a_bug_in_a_hook_gives_one_warning_and_the_plain_result(trial, tmp_path, script, function) -> None:

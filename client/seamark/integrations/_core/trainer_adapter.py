@@ -1,21 +1,24 @@
-"""Takes snapshots inside a framework's training loop. The framework's hooks use it like this, on all ranks::
+"""The part that the adapters of all trainers share: a trainer's state, its position in an epoch, and its directory.
 
-    with AttachedTraining(directory) as training:
+A framework's hooks use it like this, on all ranks::
+
+    with TrainerAdapter(directory) as adapter:
         ...                                        # the framework makes its model and its optimizer
         number = 0
-        training.begin(name, step, objects, holders, beside=lambda: {"epoch": number})
-        first = training.saved["epoch"] if training.saved else 0
-        for number in range(epochs if training.has_ended else first, epochs):
-            for batch in training.epoch(loader, number):
-                training.before_step()
+        adapter.begin(name, step, objects, holders, beside=lambda: {"epoch": number})
+        first = adapter.saved["epoch"] if adapter.saved else 0
+        for number in range(epochs if adapter.has_ended else first, epochs):
+            for batch in adapter.epoch(loader, number):
+                adapter.lifecycle.step_begins()
                 ...
-                training.after_step()
-        training.load()                            # in case the training had ended before the fault
-        training.end()
+                adapter.lifecycle.step_ended()
+        adapter.load()                             # in case the training had ended before the fault
+        adapter.end()
 
 `epoch` fast-forwards the loader to its saved position, and then loads the state. If the loader is one of the tracked
-objects, call `load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``.
-Install the hooks inside ``attaching()``, and compute the arguments of `begin` inside `refused_together`.
+objects, call `load` right after `begin` instead. If `begin` raises `Unsupported`, call
+``lifecycle.give_up``. Install the hooks inside ``attaching()``, and compute the arguments of `begin` inside
+`refused_together`.
 
 Seamark's checkpoints serve only to resume an interrupted job. They are removed when the script finishes, so that the
 same command then trains from scratch, as it does without Seamark.
@@ -28,13 +31,11 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import math
 import os
 import re
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
 from types import FunctionType
 from typing import Any, Self
 
@@ -45,13 +46,16 @@ from torch.utils.data import DataLoader
 
 from seamark._base import urls
 from seamark._base.environment import TRAINER_DIR
+from seamark._base.exceptions import RestartAbort
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
+from seamark._resume.duties import Unsavable
+from seamark._resume.lifecycle import Lifecycle, LoopRecord
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
-from seamark._state.schema import entries, metadata
+from seamark._state.schema import entries
 from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.kinds import CONTAINERS
@@ -59,20 +63,17 @@ from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._worker import launched, script_handlers
-from seamark._worker.hook_errors import contained
-from seamark._worker.notices import tell_user
+from seamark._worker.notices import abort_job, tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
-from seamark._worker.step_hooks import timed
 from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attaching import Unsupported, reason_of, refuse
+from seamark.integrations._core.attaching import reason_of, refuse
 from seamark.integrations._core.attributes import AttributeState, Holder
 from seamark.integrations._core.frozen import FrozenWeights
 from seamark.integrations.runs.names import DIRECTORY
 from seamark.integrations.runs.run import RUN
 from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
-from seamark.tracking.pending_state import PendingState
 
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
@@ -83,8 +84,8 @@ _has_ended: dict[str, bool] = {}
 """Maps the checkpoint directory of each training run in this process to whether that run has finished."""
 
 
-class AttachedTraining:
-    """Snapshots and restores the state of a framework's trainer during one ``fit`` or ``train`` call.
+class TrainerAdapter:
+    """Connects a framework's trainer to a `Lifecycle` during one ``fit`` or ``train`` call.
 
     Args:
         output: the framework's output directory. Rank 0's value is used. If None, Seamark writes no checkpoints,
@@ -94,6 +95,7 @@ class AttachedTraining:
             framework's checkpoints.
 
     Attributes:
+        lifecycle: gets the events of the trainer's steps and checkpoints.
         recorded: this training loop's entry in the run record, or None if ``output`` is None.
         saved: after `begin`, the extra data that the framework stored with the restored state, or None if no state was
             found.
@@ -107,20 +109,17 @@ class AttachedTraining:
         refuse(why_no_rank())
         settings = StateSettings.read()
         self._max_overhead = settings.max_overhead
-        self._call = current_call()
-        self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME(settings.save_every))
+        self.run = run or TrainingRun(current_call(), FOR_AUTO_RESUME(settings.save_every))
+        self.lifecycle = Lifecycle(self.run, on_give_up=_leave_alone)
         # A later training must not take the state of the first one for its own.
         is_first = output is not None and not _has_ended and launched.set_number() == 1
         with explained():
             self.recorded = None if output is None else RecordedTraining(None, str(output), name, is_first=is_first)
-            directory = self.recorded.directory if self.recorded else ""
-            self._was_interrupted = (
-                self.recorded is not None and self.recorded.was_there and urls.absolute(directory) not in _has_ended
-            )
-            self.run.open(directory, "the trainer")
-            if self.recorded:
-                self.run.may_go_back = self.recorded.is_last_saved
-                self.recorded.open(has_begun=self.has_begun)
+        record = self.recorded or LoopRecord("")
+        self._was_interrupted = (
+            self.recorded is not None and self.recorded.was_there and urls.absolute(record.directory) not in _has_ended
+        )
+        self.lifecycle.open(record, "the trainer")
         # With the flag, the run's record leads a later job to the directory.
         is_lost = is_first and not RUN.pid and not os.environ.get(TRAINER_DIR)
         if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
@@ -128,11 +127,8 @@ class AttachedTraining:
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = False
-        self._pending: PendingState | None = None
         self._position = LoopPosition()
-        self._running = contextlib.ExitStack()
         self._state: TrackedState | None = None
-        """The tracked state, or None while no snapshots are being taken."""
 
     @property
     def directory(self) -> str:
@@ -147,16 +143,14 @@ class AttachedTraining:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *error: Any) -> None:
-        try:
-            self._running.__exit__(*error)
-        finally:
-            if self._state:
-                self.run.close()
-                if not isinstance(error[1], SystemExit):
-                    self.run.leave()
-            self._state = self._pending = self._position.epoch = None
-            RUN.end_training()
+    def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
+        if isinstance(error, RestartAbort):
+            abort_job(error.reason)
+        self.lifecycle.close(is_exiting=isinstance(error, SystemExit))
+        if self._state:
+            self.run.close()
+        self._state = self._position.epoch = None
+        RUN.end_training()
 
     def begin(
         self,
@@ -199,28 +193,25 @@ class AttachedTraining:
             built = (
                 describe(objects, state.state.settings.first, {"the loader": loader}) if RUN.pid and not step else {}
             )
-        RUN.end_set_up()
+        RUN.begin_training()
         if shard:
             state.state.shard, state.state.is_sharded = shard, True
-        with explained():
-            found = run.restore(state, max_overhead=self._max_overhead, loaded_step=step)
-            if self.recorded:
-                self.recorded.accept(built, has_state=found is not None)
-            if found:
-                saved = metadata(found.state)
-                self._frozen.check(saved.get("frozen_weights"), found.step, self.directory)
-                self.has_ended, self.saved = saved["loop"]
-                self._pending = PendingState(found, state, run)
-                if run.continues_earlier_run and own_rank() == 0:
-                    cure = f"remove {self.directory}" + " or use --from-scratch" * bool(RUN.pid)
-                    tell_user(f"an earlier run has left that state: to start again, {cure}")
-            elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
-                tell_user(
-                    f"resuming from the trainer's checkpoint of step {step}, because {self.directory} has nothing "
-                    "that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
-                )
+        self.lifecycle.find_state(
+            state,
+            max_overhead=self._max_overhead,
+            loaded_step=step,
+            built=built,
+            check=lambda saved, step: self._frozen.check(saved.get("frozen_weights"), step, self.directory),
+        )
+        if self.lifecycle.pending:
+            self.has_ended, self.saved = self.lifecycle.pending.saved["loop"]
+        elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
+            tell_user(
+                f"resuming from the trainer's checkpoint of step {step}, because {self.directory} has nothing "
+                "that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
+            )
         self._state, state.epoch = state, self._position.present_epoch
-        self._running.enter_context(run.running(state))
+        self.lifecycle.loop_entered()
         state.keep_variables(Variables(baseline := _baseline_of(state, self._attributes, managed)))
         script_handlers.WATCHERS.add(baseline)
         script_handlers.WATCHERS.add(self._attributes)
@@ -233,10 +224,11 @@ class AttachedTraining:
             tracked = TrackedState(
                 {**objects, **self._attributes.objects, ATTRIBUTES: self._attributes}, self._packed_loop, left_out
             )
-            _refuse_unsavable(unsavable(tracked.packed()))
+            problem = unsavable(tracked.packed())
         except TypeError as error:
-            _refuse_unsavable(str(error))
-            raise
+            problem = str(error)
+        if problem:
+            raise Unsavable(problem)
         return tracked
 
     # --- after a fault -------------------------------------------------------------------------------------
@@ -246,7 +238,8 @@ class AttachedTraining:
 
         Call it before `load`.
         """
-        position = self._pending.position_in(loader, "the trainer") if self._pending else None
+        pending = self.lifecycle.pending
+        position = pending.position_in(loader, "the trainer") if pending else None
         return (position.epoch, position.taken - position.is_last_unused) if position else (0, 0)
 
     def load(self, *, is_last: bool = True) -> None:
@@ -255,17 +248,13 @@ class AttachedTraining:
         Some hooks must see the saved state, although it already includes their effects. Run such a hook between a call
         with ``is_last=False`` and a final call.
         """
-        if self._pending:
+        if self.lifecycle.pending and is_last:
+            self.lifecycle.position_reached()
+            self._attributes.name_losses()
+        elif self.lifecycle.pending:
             with explained():
-                self._pending.load()
-            self._call.stamp("state_ready")
-            if RUN.outputs.is_replaying and not is_last:
-                RUN.outputs.begin_later_weights(self._pending.saved.get("taken_at", math.inf))
-            if is_last:
-                if self.recorded:
-                    self.recorded.resume(self._pending.saved, self.run.step)
-                self._attributes.name_losses()
-                self._pending = None
+                self.lifecycle.pending.load()
+            self.lifecycle.code_reruns()
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -274,60 +263,12 @@ class AttachedTraining:
 
         On resume, it skips the completed batches and loads the saved state.
 
-        Call `before_step` after fetching the first batch of a step. That batch is yielded again after a failure.
+        Report ``step_begins`` after fetching the first batch of a step. That batch is yielded again after a failure.
         """
         self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
-        again = self._pending.go_to_batch(batches, "the trainer") if self._pending else []
+        again = self.lifecycle.pending.go_to_batch(batches, "the trainer") if self.lifecycle.pending else []
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
-
-    @timed
-    def before_step(self) -> None:
-        """Starts a step, unless one is in progress, and takes a snapshot if one is due.
-
-        After SIGTERM, it saves the state and exits.
-        """
-        if self._state is None or self.run.is_in_step:
-            return
-        try:
-            if self.run.step == self.run.first_step + 1:
-                # Only now has the optimizer a state. That of a loader may have any objects, too.
-                with refused_together():
-                    _refuse_unsavable(unsavable(self._state.for_snapshot()))
-        except Unsupported as reason:
-            found_trainings.leave_alone(str(reason))
-            self.__exit__(None, None, None)
-            return
-        try:
-            self.run.before_step(self._state)
-        except BaseException:
-            with contained(RuntimeError), explained():
-                raise
-            self.__exit__(None, None, None)
-
-    def after_step(self) -> None:
-        """Marks the current step as complete. Call it after ``optimizer.step()``."""
-        if self._state:
-            with contained(RuntimeError):
-                self.run.after_step(self._state)
-
-    def ping(self) -> None:
-        """Reports progress to hang detection outside a step, for example during a long evaluation."""
-        self._call.ping()
-
-    def check(self) -> None:
-        """Checks the state for a bad step, so that it is not saved.
-
-        Call it before the framework writes a checkpoint.
-        """
-        if self._state:
-            with contained(RuntimeError), explained():
-                self.run.check(self._state)
-                self.run.snapshots.follow_checkpoint(self.run.step + self.run.is_in_step)
-
-    def saving(self) -> AbstractContextManager[None]:
-        """Returns the context manager to enter while the framework writes its own checkpoint."""
-        return self._call.saving()
 
     def end(self, *, is_early: bool = False) -> None:
         """Keeps the final state, so that a fault in the rest of the script does not repeat the training.
@@ -336,18 +277,23 @@ class AttachedTraining:
             is_early: whether the trainer stopped before its last step. An early stop after a signal leaves the run
                 unfinished.
         """
-        if self._state and RUN.pid and any(gather(is_early and script_handlers.stop_request())):
+        lifecycle, state = self.lifecycle, self._state
+        is_protected = lifecycle.is_stepping or lifecycle.pending is not None
+        if is_protected and RUN.pid and any(gather(is_early and script_handlers.stop_request())):
             return
         script_handlers.forget_requests()
-        if self._state and self.directory:
-            with contained(RuntimeError), explained():
-                if not self.has_ended:
-                    self.run.agree_on_end(self._state)
-                    self.has_ended, self._position.epoch = True, None
-                    self.run.keep_until_exit(self._state)
+        if is_protected and state and self.directory:
+            if not self.has_ended:
+                lifecycle.loop_exhausted()
+                lifecycle.confirm_end()
+            if not self.has_ended and lifecycle.is_stepping:
+                self.has_ended, self._position.epoch = True, None
+                with lifecycle.collectives():
+                    state.before_snapshot()
+                    self.run.keep_until_exit(state)
             self.run.training.mark(self.run.step, has_ended=True)
         else:
-            self.check()
+            lifecycle.checkpoint_begins()
         # A training that has turned out to be unsupported has a directory too.
         self._note_end(has_ended=True)
 
@@ -359,7 +305,7 @@ class AttachedTraining:
         if self.directory:
             _has_ended[urls.absolute(self.directory)] = has_ended
             if RUN.pid:
-                RUN.is_unfinished = not all(_has_ended.values())
+                RUN.note_trainers(have_ended=all(_has_ended.values()))
             else:
                 _remove_at_exit(os.getpid())
 
@@ -422,8 +368,9 @@ def refused_together() -> Iterator[None]:
         refuse(first)
 
 
-def _refuse_unsavable(problem: str) -> None:
-    refuse(problem and f"a part of its state can't be saved ({problem})")
+def _leave_alone(reason: str) -> None:
+    if reason:
+        found_trainings.leave_alone(reason)
 
 
 @functools.cache

@@ -13,14 +13,14 @@ import pytest
 import torch
 
 from seamark._storage.disk.directory import Directory
-from seamark.integrations._core import attached
+from seamark.integrations._core import trainer_adapter
 from seamark.integrations._core.attributes import Holder
 from support.one_rank import end_job, new_process
 
 
 def test_the_loop_in_the_docstring_takes_each_batch_once_whenever_a_fault_comes(memory, tmp_path, monkeypatch):
-    monkeypatch.setattr(attached, "_has_ended", {})
-    example = textwrap.dedent(attached.__doc__.split("\n\n")[1]).replace("...\n", "train_on(batch)\n")
+    monkeypatch.setattr(trainer_adapter, "_has_ended", {})
+    example = textwrap.dedent(trainer_adapter.__doc__.split("\n\n")[2]).replace("...\n", "train_on(batch)\n")
 
     def attempt(fault_at):
         def train_on(batch):
@@ -31,7 +31,9 @@ def test_the_loop_in_the_docstring_takes_each_batch_once_whenever_a_fault_comes(
         new_process()
         seen, loader = [], torch.utils.data.DataLoader(range(3))
         given = {"directory": tmp_path, "name": "", "step": 0, "objects": {"seen": seen}, "holders": {}, "epochs": 2}
-        exec(example, given | {"AttachedTraining": attached.AttachedTraining, "loader": loader, "train_on": train_on})
+        exec(
+            example, given | {"TrainerAdapter": trainer_adapter.TrainerAdapter, "loader": loader, "train_on": train_on}
+        )
         return seen
 
     for step in (1, 3, 5):
@@ -46,19 +48,19 @@ def train(memory, tmp_path, monkeypatch):
 
     def train(output="out", before_end=lambda: None):
         weights = torch.zeros(1 << 20)
-        with attached.AttachedTraining(output) as training:
+        with trainer_adapter.TrainerAdapter(output) as training:
             training.begin("", 0, {"weights": weights}, {})
             training.load()
             for _ in (steps := range(training.run.step, 3)):
-                training.before_step()
+                training.lifecycle.step_begins()
                 weights += 1
-                training.after_step()
+                training.lifecycle.step_ended()
             before_end()
             training.end()
         assert weights.eq(3).all()
         return len(steps)
 
-    monkeypatch.setattr(attached, "_has_ended", {})
+    monkeypatch.setattr(trainer_adapter, "_has_ended", {})
     monkeypatch.chdir(tmp_path)
     new_process()
     return train
@@ -108,7 +110,7 @@ def test_a_later_run_with_another_directory_goes_on_as_the_note_says(train, monk
     train("out/2031-01-02_10-00")
     assert f"--env SEAMARK_TRAINER_DIR={tmp_path}/out/2031-01-02_10-00" in caplog.text
     assert end_job()
-    attached._has_ended.clear()
+    trainer_adapter._has_ended.clear()
     monkeypatch.setenv("SEAMARK_TRAINER_DIR", f"{tmp_path}/out/2031-01-02_10-00")
     assert (train("out/2031-01-02_11-00"), train("second")) == (0, 3)
 
@@ -124,12 +126,12 @@ def test_a_later_run_with_another_directory_goes_on_as_the_note_says(train, monk
     ],
 )
 def test_only_a_date_that_the_user_has_not_typed_gives_that_note(output, command, is_told):
-    assert bool(attached.about_later_runs(f"{output}/_seamark", command)) == is_told
+    assert bool(trainer_adapter.about_later_runs(f"{output}/_seamark", command)) == is_told
 
 
 def test_that_note_asks_for_the_same_arguments_if_the_directory_depends_on_them():
-    assert "arguments" in attached.about_later_runs("runs/2031-01-02/_seamark-423f18e6", [])
-    assert "arguments" not in attached.about_later_runs("runs/2031-01-02/_seamark", [])
+    assert "arguments" in trainer_adapter.about_later_runs("runs/2031-01-02/_seamark-423f18e6", [])
+    assert "arguments" not in trainer_adapter.about_later_runs("runs/2031-01-02/_seamark", [])
 
 
 class Rows:
@@ -153,20 +155,20 @@ HELPERS = {
 def test_any_object_of_a_model_or_a_callback_is_restored(
     memory, tmp_path, monkeypatch, caplog, kind, owner, is_in_dict
 ):
-    monkeypatch.setattr(attached, "_has_ended", {})
+    monkeypatch.setattr(trainer_adapter, "_has_ended", {})
 
     def attempt(steps):
         new_process()
         owners, helper = {"model": torch.nn.Linear(1, 1), "callback": types.SimpleNamespace()}, HELPERS[kind]()
         owners[owner].helper = {"loss": helper} if is_in_dict else helper
-        with attached.AttachedTraining(tmp_path) as training:
+        with trainer_adapter.TrainerAdapter(tmp_path) as training:
             training.begin("", 0, {"model": owners["model"]}, {"callback": Holder(owners["callback"])})
             training.load()
             for step in range(training.run.step, steps):
-                training.before_step()
+                training.lifecycle.step_begins()
                 helper.rows.append(step)
                 helper.total += step
-                training.after_step()
+                training.lifecycle.step_ended()
         return helper.rows, helper.total.item()
 
     assert (attempt(3), attempt(4), attempt(5)) == (([0, 1, 2], 3), ([0, 1, 2, 3], 6), ([0, 1, 2, 3, 4], 10))
@@ -196,19 +198,19 @@ class WithGlobals:
 
 
 def test_the_global_variables_and_closures_of_a_callback_are_restored(memory, tmp_path, monkeypatch):
-    monkeypatch.setattr(attached, "_has_ended", {})
+    monkeypatch.setattr(trainer_adapter, "_has_ended", {})
 
     def attempt(steps):
         new_process()
         globals().update(STEPS=[], best=-1)
         WithGlobals.calls, callback = 0, WithGlobals()
-        with attached.AttachedTraining(tmp_path) as training:
+        with trainer_adapter.TrainerAdapter(tmp_path) as training:
             training.begin("", 0, {"model": torch.nn.Linear(1, 1)}, {"callback": Holder(callback)})
             training.load()
             for step in range(training.run.step, steps):
-                training.before_step()
+                training.lifecycle.step_begins()
                 result = callback.on_step(step)
-                training.after_step()
+                training.lifecycle.step_ended()
         return result
 
     assert (attempt(3), attempt(5)) == (([0, 1, 2], 9, 3, 3), ([0, 1, 2, 3, 4], 9, 5, 10))

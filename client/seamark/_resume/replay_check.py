@@ -7,18 +7,21 @@ not proof: the check misses differences that only matter later, and a step inter
 from __future__ import annotations
 
 import contextlib
+import threading
 import zlib
-from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 import torch
 
+from seamark._engine.training_run import TrainingRun
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.random_numbers import global_generators, state_of
+from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import own_rank, world_size
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import some, tell_user
+from seamark._worker.updates import UPDATES
 
 KEPT_STEPS = 8
 LARGEST_COUNTER = 10**9
@@ -28,31 +31,46 @@ Marks = dict[str, int]
 
 
 class ReplayCheck:
-    """Checks on one rank that a step repeated after a failure matches its first execution in the run.
+    """Checks on one rank that a step repeated after a failure matches its first execution in the run."""
 
-    ``compares`` is False after a bad step, whose repetition has to differ.
-    """
-
-    def __init__(self, memory: HostMemory | None, *, compares: bool = True) -> None:
+    def __init__(self, run: TrainingRun, state: TrackedState) -> None:
+        self._run, self._state, memory = run, state, run.training.memory
         self._area = memory.area(f"witness {own_rank()} of {world_size()}") if memory else None
-        header = self._area.read_header() if self._area and compares else b""
+        # The repetition of a bad step has to differ.
+        header = self._area.read_header() if self._area and not run.repeats_bad_step else b""
         self._first_time = msgspec.msgpack.decode(header, type=dict[int, Marks]) if header else {}
         self._marks: dict[int, Marks] = {}
+        self._thread: int | None = None
+        """The thread whose next update is recorded, if any."""
 
-    def before_update(self, step: int, optimizer: Any, batch: tuple[object, int], counters: Mapping[str, Any]) -> None:
-        """Records a step's checksums, and warns if they differ from its first execution.
+    def expect_update(self) -> None:
+        """Has the calling thread's next update recorded and compared."""
+        if self._area:
+            self._thread = threading.get_ident()
+            UPDATES.call_before_write(self.before_update)
 
-        ``batch`` holds the loop's site and the digest of the batch.
-        """
-        if self._area is None or step in self._marks:
-            return
+    def stop_comparing(self) -> None:
+        """Forgets the first execution. Call it once the repeated steps are over."""
+        self._first_time = {}
+
+    def before_update(self, optimizer: Any) -> None:
+        """Records an expected update's checksums, and warns if they differ from its first execution."""
+        if self._thread == threading.get_ident() and self._run.is_in_step:
+            self._thread = None
+            UPDATES.cancel(self.before_update)
+            with contained():
+                self._record(self._run.step, optimizer)
+
+    def _record(self, step: int, optimizer: Any) -> None:
+        assert self._area is not None
+        counters, epoch = self._state.variables.counters() if self._state.variables else {}, self._state.epoch()
         marks = {name: value for name, value in counters.items() if abs(value) < LARGEST_COUNTER}
         states = msgspec.msgpack.encode([state_of(generator) for generator in global_generators().values()])
-        marks |= {f"the batch at {batch[0]}": batch[1]} if batch[1] else {}
+        marks |= {f"the batch of {epoch.call}": epoch.last_digest} if epoch and epoch.last_digest else {}
         marks |= {"the random numbers": zlib.crc32(states)} | _gradient_of(optimizer)
         first = self._first_time.pop(step, {})
         if differing := [name for name, mark in marks.items() if first.get(name, mark) != mark]:
-            self._first_time = {}
+            self.stop_comparing()
             tell_user(
                 f"rank {own_rank()} has repeated step {step}, and these differ from the first time: "
                 f"{some(differing, ', ')}. So the result differs from that of an undisturbed run, unless the script "
@@ -69,7 +87,8 @@ def _gradient_of(optimizer: Any) -> Marks:
 
     GPU gradients are skipped, because kernels may be nondeterministic and reading the result would stall the step.
     """
-    gradient = next((weight.grad for weight in optimizer.param_groups[0]["params"] if weight.grad is not None), None)
+    weights = (weight for group in optimizer.param_groups[:1] for weight in group["params"])
+    gradient = next((weight.grad for weight in weights if weight.grad is not None), None)
     return (
         {"the gradients": digest_of_batch(gradient)} if isinstance(gradient, torch.Tensor) and gradient.is_cpu else {}
     )

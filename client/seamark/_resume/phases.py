@@ -1,0 +1,108 @@
+"""The phases of a training loop's lifecycle, and the transitions between them. This module is pure."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Phase(Enum):
+    """Where a training loop is in its lifecycle."""
+
+    SETUP = auto()
+    """No loop is running, and no saved state waits to be loaded. With ``track``, also the time between two loops."""
+    SEEKING = auto()
+    """A saved state was found, and the adapter fast-forwards the script to its position."""
+    REPLAYING = auto()
+    """The state is loaded, and the steps up to the failure are repeated and compared with their first execution."""
+    TRAINING = auto()
+    """The loop runs steps that no earlier attempt has finished."""
+    VOTING_ONLY = auto()
+    """After an internal error, this rank takes no snapshots. It still votes, so that no other rank waits for it."""
+    UNPROTECTED = auto()
+    """The loop continues as it would without Seamark."""
+    STOPPING = auto()
+    """The process is exiting, usually because it has saved its state after SIGTERM."""
+    REFUSED = auto()
+    """The saved state could not be resumed. Training must not start again and overwrite it."""
+    FINISHED = auto()
+    """The adapter has closed the lifecycle, and Seamark no longer refers to the script's objects."""
+
+
+class Event(Enum):
+    """What an adapter, or the lifecycle itself, has observed."""
+
+    STATE_FOUND = auto()
+    LOOP_ENTERED = auto()
+    POSITION_REACHED = auto()
+    CAUGHT_UP = auto()
+    """The loop has passed the step at which the previous attempt failed."""
+    HOOK_FAILED = auto()
+    """Seamark had an internal error outside of its collectives, so the ranks still agree on the next one."""
+    GAVE_UP = auto()
+    """The loop turned out to be unsupported, or Seamark had an internal error among its collectives."""
+    EXIT_RAISED = auto()
+    LOOP_LEFT = auto()
+    CLOSED = auto()
+
+
+class Effect(Enum):
+    """What the lifecycle does in a transition."""
+
+    WATCH = auto()
+    """Enable hang detection, and defer SIGTERM until the state is saved."""
+    UNWATCH = auto()
+    """Disable hang detection."""
+    RESTORE_SIGTERM = auto()
+    """Let SIGTERM end the process again."""
+    LOAD_STATE = auto()
+    STOP_COMPARING = auto()
+    MARK_UNPROTECTED = auto()
+    """Record that a later attempt may need the script's own checkpoints."""
+    RELEASE_STATE = auto()
+
+
+class Transition(NamedTuple):
+    """The next phase, and the effects to execute in order."""
+
+    phase: Phase
+    effects: tuple[Effect, ...] = ()
+
+
+STEPPING = (Phase.REPLAYING, Phase.TRAINING, Phase.VOTING_ONLY)
+"""The phases in which steps are counted."""
+
+_LEAVE = (Effect.UNWATCH, Effect.RESTORE_SIGTERM)
+_CLOSE = (*_LEAVE, Effect.RELEASE_STATE)
+
+_ROWS: list[tuple[tuple[Phase, ...], Event, Phase | None, tuple[Effect, ...]]] = [
+    # In these phases, this event leads to this phase (None: the same one), with these effects.
+    ((Phase.SETUP,), Event.STATE_FOUND, Phase.SEEKING, ()),
+    ((Phase.SETUP,), Event.LOOP_ENTERED, Phase.TRAINING, (Effect.WATCH,)),
+    ((Phase.SEEKING, *STEPPING), Event.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
+    ((Phase.SEEKING,), Event.POSITION_REACHED, Phase.REPLAYING, (Effect.LOAD_STATE,)),
+    ((Phase.REPLAYING,), Event.CAUGHT_UP, Phase.TRAINING, (Effect.STOP_COMPARING,)),
+    ((Phase.REPLAYING, Phase.TRAINING), Event.HOOK_FAILED, Phase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
+    ((Phase.SEEKING,), Event.GAVE_UP, Phase.REFUSED, ()),
+    ((Phase.SETUP,), Event.GAVE_UP, Phase.UNPROTECTED, (Effect.RELEASE_STATE,)),
+    (STEPPING, Event.GAVE_UP, Phase.UNPROTECTED, _CLOSE),
+    ((Phase.SEEKING, *STEPPING), Event.EXIT_RAISED, Phase.STOPPING, ()),
+    # ``track`` skips the loops before the interrupted one.
+    ((Phase.SEEKING,), Event.LOOP_LEFT, None, _LEAVE),
+    (STEPPING, Event.LOOP_LEFT, Phase.SETUP, _LEAVE),
+    ((Phase.SEEKING, Phase.REFUSED, *STEPPING), Event.CLOSED, Phase.FINISHED, _CLOSE),
+    # An exiting process must not get its SIGTERM a second time.
+    ((Phase.STOPPING,), Event.CLOSED, Phase.FINISHED, (Effect.UNWATCH, Effect.RELEASE_STATE)),
+    ((Phase.SETUP,), Event.CLOSED, Phase.FINISHED, (Effect.RELEASE_STATE,)),
+    ((Phase.UNPROTECTED,), Event.CLOSED, Phase.FINISHED, ()),
+]
+TRANSITIONS = {
+    (phase, event): Transition(following or phase, effects)
+    for phases, event, following, effects in _ROWS
+    for phase in phases
+}
+
+
+def transition(phase: Phase, event: Event) -> Transition:
+    """Returns what ``event`` does in ``phase``. An event without a row in the table changes nothing."""
+    return TRANSITIONS.get((phase, event), Transition(phase))

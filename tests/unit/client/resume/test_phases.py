@@ -1,0 +1,79 @@
+"""The table of a lifecycle's transitions, tested without torch."""
+
+import itertools
+import subprocess
+import sys
+
+import pytest
+
+from seamark._resume.phases import STEPPING, Effect, Event, Phase, transition
+
+
+def follow(events, phase=Phase.SETUP):
+    effects = []
+    for event in events.split() if isinstance(events, str) else events:
+        phase, new = transition(phase, Event[event] if isinstance(event, str) else event)
+        effects += new
+    return phase, effects
+
+
+def test_the_table_needs_no_torch():
+    code = "import sys, seamark._resume.phases; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+RESUME = "STATE_FOUND LOOP_ENTERED POSITION_REACHED"
+
+
+@pytest.mark.parametrize(
+    ("events", "phase", "last_effects"),
+    [
+        ("LOOP_ENTERED", "TRAINING", "WATCH"),
+        ("LOOP_ENTERED POSITION_REACHED", "TRAINING", ""),
+        ("STATE_FOUND", "SEEKING", ""),
+        (RESUME, "REPLAYING", "LOAD_STATE"),
+        (f"{RESUME} CAUGHT_UP", "TRAINING", "STOP_COMPARING"),
+        ("STATE_FOUND LOOP_ENTERED LOOP_LEFT", "SEEKING", "UNWATCH RESTORE_SIGTERM"),
+        ("STATE_FOUND LOOP_ENTERED GAVE_UP", "REFUSED", ""),
+        ("LOOP_ENTERED LOOP_LEFT", "SETUP", "UNWATCH RESTORE_SIGTERM"),
+        ("LOOP_ENTERED HOOK_FAILED", "VOTING_ONLY", "MARK_UNPROTECTED"),
+        ("LOOP_ENTERED HOOK_FAILED HOOK_FAILED", "VOTING_ONLY", ""),
+        ("GAVE_UP", "UNPROTECTED", "RELEASE_STATE"),
+        (f"{RESUME} GAVE_UP", "UNPROTECTED", "UNWATCH RESTORE_SIGTERM RELEASE_STATE"),
+        ("LOOP_ENTERED EXIT_RAISED", "STOPPING", ""),
+        ("LOOP_ENTERED EXIT_RAISED CLOSED", "FINISHED", "UNWATCH RELEASE_STATE"),
+        ("LOOP_ENTERED CLOSED", "FINISHED", "UNWATCH RESTORE_SIGTERM RELEASE_STATE"),
+    ],
+)
+def test_what_the_last_event_does(events, phase, last_effects):
+    before, _, last = events.rpartition(" ")
+    assert follow(last, follow(before)[0]) == (Phase[phase], [Effect[name] for name in last_effects.split()])
+
+
+def histories():
+    return itertools.chain.from_iterable(itertools.product(Event, repeat=length) for length in range(5))
+
+
+def test_every_phase_is_reached():
+    assert {follow(events)[0] for events in histories()} == set(Phase)
+
+
+def test_a_found_state_is_loaded_exactly_once_before_any_step():
+    for events in histories():
+        phase, effects = follow(events, Phase.SEEKING)
+        if phase in (*STEPPING, Phase.UNPROTECTED) and Event.STATE_FOUND not in events:
+            assert effects.count(Effect.LOAD_STATE) == 1, events
+
+
+def test_closing_releases_the_state_once_and_ends_the_hang_detection():
+    for events in histories():
+        phase, effects = follow((*events, Event.CLOSED))
+        watching = [effect for effect in effects if effect in (Effect.WATCH, Effect.UNWATCH)]
+        assert (phase, effects.count(Effect.RELEASE_STATE)) == (Phase.FINISHED, 1), events
+        assert watching[-1:] != [Effect.WATCH], events
+
+
+@pytest.mark.parametrize("phase", [Phase.UNPROTECTED, Phase.STOPPING, Phase.REFUSED, Phase.FINISHED])
+@pytest.mark.parametrize("event", Event)
+def test_a_loop_that_has_lost_its_protection_never_gets_it_back(phase, event):
+    assert transition(phase, event).phase in (phase, Phase.FINISHED)
