@@ -205,7 +205,7 @@ class Effects:
             return
         self._followed.add(key)
         code = function.__code__
-        given = [bound] * bool(bound) + [ast.unparse(argument) for argument in call.args]
+        given = ([bound] if bound else []) + [ast.unparse(argument) for argument in call.args]
         texts = dict(zip(code.co_varnames[: code.co_argcount], given, strict=False))
         texts |= {keyword.arg: ast.unparse(keyword.value) for keyword in call.keywords if keyword.arg}
         inner = {name: value for name, value in function.__globals__.items() if name in code.co_names}

@@ -425,7 +425,8 @@ def remove_older(folder: Path, step: int, keep: int, spared: Collection[int] = (
             continue
         state = _state_of_own(path)
         if state is not None and keep == 0:
-            doomed += [path] * (older not in spared)
+            if older not in spared:
+                doomed.append(path)
         elif state == "whole":
             keep -= 1
     # A process may have a thousand open files, and each lock needs one.

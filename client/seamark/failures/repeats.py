@@ -19,7 +19,7 @@ def may_pass(error: BaseException) -> bool:
 
 def after(steps: int) -> str:
     """Returns the line appended to an exception's text to mark it as caused by the training function itself."""
-    return f"raised after {steps} step{'s' * (steps != 1)}"
+    return f"raised after {steps} {'step' if steps == 1 else 'steps'}"
 
 
 def is_own(text: str) -> bool:

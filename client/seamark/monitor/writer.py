@@ -24,8 +24,9 @@ class RankWriter:
             return
         try:
             if HostMemory(self._memory).groups_with(SAVE_ORDER):
+                options = ["--print"] if self._rank == 0 else []
                 self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "seamark._storage.last_save", *["--print"] * (self._rank == 0)],
+                    [sys.executable, "-P", "-m", "seamark._storage.last_save", *options],
                     stdin=subprocess.PIPE,
                     pass_fds=[self._memory],
                     start_new_session=True,

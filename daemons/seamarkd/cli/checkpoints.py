@@ -67,7 +67,7 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
     for directory, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
         table = Table("step", "size", "age", "kind", "state", box=None, padding=(0, 0, 0, 2))
         for saved in own:
-            kind = ("emergency" if saved.is_emergency else "checkpoint") + ", pinned" * saved.is_pinned
+            kind = ("emergency" if saved.is_emergency else "checkpoint") + (", pinned" if saved.is_pinned else "")
             state = "DAMAGED" if damages.get(saved) else "verified" if saved in damages else "complete"
             age = duration(max(0.0, time.time() - saved.saved_at))
             table.add_row(str(saved.step), decimal(saved.size), age, kind, state if saved.is_complete else "incomplete")
@@ -159,7 +159,7 @@ def _script_of(directory: str) -> str:
     run = directory if os.path.basename(directory).startswith("_seamark") else os.path.dirname(directory)
     with contextlib.suppress(SystemExit):
         for training in only(TrainingStarted, read_events(run)) if "_seamark" in os.path.basename(run) else ():
-            return f" ({training.program})" * bool(training.program)
+            return f" ({training.program})" if training.program else ""
     return ""
 
 
@@ -178,7 +178,8 @@ def _progress(title: str, size: int) -> Iterator[Callable[[int], None]]:
     try:
         yield advance
     finally:
-        click.echo("\r\x1b[K" * is_terminal, err=True, nl=False)
+        if is_terminal:
+            click.echo("\r\x1b[K", err=True, nl=False)
 
 
 @contextlib.contextmanager

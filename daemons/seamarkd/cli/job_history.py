@@ -54,7 +54,7 @@ class PastJob(msgspec.Struct):
         lost = "it still runs, or its machine is lost" if is_last else "it has vanished, probably with its machine"
         end = f"last seen at {date_and_time(self.seen, seconds=True)}: {lost}"
         outcome = (self.result or end).replace("cancelled: stopped: ", "stopped: ")
-        outcome = "preempted, " * self.is_preempted + outcome
+        outcome = f"preempted, {outcome}" if self.is_preempted else outcome
         return f"on {self.host} from {date_and_time(self.began, seconds=True)}, {outcome}"
 
 

@@ -202,7 +202,7 @@ def state_origin(incident: Incident) -> str:
     if len(sources) == 1:
         return "".join(f"from {SOURCES.get(source, source)}" for source in sources)
     return "; ".join(
-        f"rank{'s' * (len(ranks) > 1)} {listed(ranks)} from {SOURCES.get(source, source)}"
+        f"{'ranks' if len(ranks) > 1 else 'rank'} {listed(ranks)} from {SOURCES.get(source, source)}"
         for source, ranks in sources.items()
     )
 

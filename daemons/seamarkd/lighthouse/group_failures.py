@@ -263,7 +263,7 @@ class GroupFailures:
             (membership.members[member] for member in newcomers), key=lambda state: state.slot.rank
         )
         ranks = listed(state.slot.rank for state in states)
-        cause = Cause(kind="joined", text=f"rank{'s' * (len(states) > 1)} {ranks} joined")
+        cause = Cause(kind="joined", text=f"{'ranks' if len(states) > 1 else 'rank'} {ranks} joined")
         return self._fault(now, first.slot.member, first.incarnation, cause)
 
     def interrupt_cut_off(self, now: float) -> list[Effect]:

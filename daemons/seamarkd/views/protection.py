@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import compress
 
 from seamark._base.urls import is_url
 from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
@@ -18,7 +19,7 @@ def fault_cost(job: JobStatus) -> str:
     if job.protection is None or job.protection.repeats < 0:
         return ""
     steps = job.protection.repeats
-    return f"{steps or 'no'} step{'s' * (steps > 1)}"
+    return f"{steps or 'no'} {'steps' if steps > 1 else 'step'}"
 
 
 def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
@@ -30,19 +31,15 @@ def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
     if found is None or (job.datasets and not found.kept):
         return []
     has_snapshots = job.tracked or IN_MEMORY in found.kept
-    places = [*[IN_MEMORY] * has_snapshots, *[ON_OTHER_HOST] * found.wants_copies, ON_DISK]
+    places = [*compress([IN_MEMORY, ON_OTHER_HOST], [has_snapshots, found.wants_copies]), ON_DISK]
     names = PLACES | ({ON_DISK: "in the bucket"} if is_url(found.directory) else {})
     facts = [(names[place], _kept(found, place)) for place in places if has_snapshots or place in found.kept]
     if found.next_save >= 0:
         facts.append(("next save", f"in {duration(found.next_save)}" if found.next_save else "due"))
     if found.host_loss >= 0 and found.directory:
         is_safe = is_url(found.directory) or ON_OTHER_HOST in found.kept or ON_DISK not in found.kept
-        facts.append(
-            (
-                "a lost machine costs",
-                counted(found.host_loss, "step") + ", or everything if the checkpoints are on its disk" * (not is_safe),
-            )
-        )
+        risk = "" if is_safe else ", or everything if the checkpoints are on its disk"
+        facts.append(("a lost machine costs", counted(found.host_loss, "step") + risk))
     if not has_snapshots:
         facts.insert(0, ("snapshots", "none"))
     elif found.seconds:

@@ -469,7 +469,7 @@ def _ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
 
 def ranks_cell(job: JobStatus) -> str:
     """Formats a job's "ranks" cell as ``alive/total``, followed by "nodes" for a job that runs a command."""
-    return f"{job.alive}/{job.world_size}" + f" {workers_called(job)}" * job.is_command
+    return f"{job.alive}/{job.world_size}" + (f" {workers_called(job)}" if job.is_command else "")
 
 
 def job_problem(job: JobStatus, sentence: str, finished: int) -> str:

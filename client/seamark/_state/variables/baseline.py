@@ -432,7 +432,7 @@ def shown(path: Path) -> str:
     text = ""
     for (_, before), (part, key) in zip([("", ""), *steps], steps, strict=False):
         if before in STRUCTURE or (part not in (ITEMS, SEQUENCE) and key not in STRUCTURE and not _is_special(key)):
-            text += f".{key}" * (key != "cell_contents")
+            text += "" if key == "cell_contents" else f".{key}"
         elif part in (ITEMS, SEQUENCE):
             text += f"[{key[0] if type(key) is tuple else key!r}]"
     return text.removeprefix(".")

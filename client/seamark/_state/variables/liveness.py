@@ -77,7 +77,8 @@ def _following(code: CodeType, instructions: list[dis.Instruction]) -> list[list
             earlier.opname == "WITH_EXCEPT_START" for earlier in instructions[max(index - 2, 0) : index]
         )
         jumps = each.opcode in dis.hasjrel and not is_after_with
-        following.append([index + 1] * goes_on + ([bisect.bisect_left(offsets, each.argval)] if jumps else []))
+        targets = [bisect.bisect_left(offsets, each.argval)] if jumps else []
+        following.append([index + 1, *targets] if goes_on else targets)
     for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
         for index in range(bisect.bisect_left(offsets, entry.start), bisect.bisect_left(offsets, entry.end)):
             following[index].append(bisect.bisect_left(offsets, entry.target))

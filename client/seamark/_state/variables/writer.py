@@ -297,7 +297,7 @@ class VariableWriter:
         return "tensor", self._number_of(own), kind, gpu.place_of(own.device), is_trained, gradient, strides, sharded_as
 
     def _number_of(self, tensor: torch.Tensor, *, is_counted: bool = True) -> int:
-        self._use(0, tensor.nbytes * is_counted)
+        self._use(0, tensor.nbytes if is_counted else 0)
         self._tensors.append(tensor)
         return len(self._tensors) - 1
 

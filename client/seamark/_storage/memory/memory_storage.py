@@ -319,7 +319,7 @@ class MemoryStorage(Storage):
         is_first, size = self._slot_size is None, max(self._slot_size or 0, arrangement.size)
         if self._slot_size and size > self._slot_size * (1 + SPARE / 2):
             self._growths += 1
-            self._slot_size = size = size + size // 8 * (self._growths > 1)
+            self._slot_size = size = size + (size // 8 if self._growths > 1 else 0)
         self._slot_size = 0 if is_first else self._slot_size or size
         # A state that keeps growing could outgrow each slot before that is ready.
         waits |= self._growths > 1

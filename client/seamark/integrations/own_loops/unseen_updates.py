@@ -96,7 +96,7 @@ def place_of_update(*, has_optimizer: bool) -> tuple[str, str]:
         why = 'Without torch.optim, the loop must update the weights in place, and have a name such as "step" in it'
     else:
         why = "The for or while loop must begin after the weights and the process group exist, and not be in __init__"
-    return os.path.basename(path) + f":{line}" * bool(line), why
+    return os.path.basename(path) + (f":{line}" if line else ""), why
 
 
 def tell_of_capture() -> None:

@@ -195,14 +195,15 @@ def unused_states(own: str, record: RunRecord) -> Iterator[str]:
         trainings = only(TrainingStarted, _events_in(path, tolerates=True))
         states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
         if any(map(saved_at, states)):
-            yield from [path] * bool(store_at(path))
+            if store_at(path):
+                yield path
             with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 yield path
 
 
 def _events_in(path: str, *, tolerates: bool) -> list[Event]:
-    with contextlib.suppress(*[DamagedRecord] * tolerates):
+    with contextlib.suppress(DamagedRecord) if tolerates else contextlib.nullcontext():
         return read_events(path)
     return []
 

@@ -253,7 +253,8 @@ def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **na
     writes = flags & (os.O_CREAT | os.O_TRUNC) and not flags & os.O_APPEND and named.get("dir_fd") is None
     if not writes or not (real := _of_script(path)):
         return original(path, flags, *more, **named)
-    flags &= ~(os.O_EXCL * RUN.outputs.is_hidden(real))
+    if RUN.outputs.is_hidden(real):
+        flags &= ~os.O_EXCL
     RUN.outputs.make_again(real)
     if flags & os.O_TRUNC and RUN.outputs.stage.is_training and RUN.outputs.is_protected(real):
         return memfd_create("discarded")

@@ -62,7 +62,8 @@ def judge(saved: RunFingerprint, now: RunFingerprint) -> RunVerdict:
         edited.remove(ARGUMENTS)
         variables.append(ARGUMENTS)
     shown = [
-        name + f" ({saved.built[name]} before, {now.built[name]} now)" * (now.built[name][:1] != "#") for name in built
+        name if now.built[name].startswith("#") else f"{name} ({saved.built[name]} before, {now.built[name]} now)"
+        for name in built
     ]
     is_explained = (edited or saved.ranks != now.ranks) and not any(name.startswith(OF_TRIAL) for name in built)
     # A seed from the clock gives other weights in the same run.

@@ -34,7 +34,7 @@ def checksum(text: object) -> int:
 
 def task_of(environ: Mapping[str, str]) -> list[str]:
     """Returns the environment entries that distinguish array tasks or sweep trials with the same command."""
-    names = (*TASK_VARIABLES, *["WANDB_RUN_ID"] * ("WANDB_SWEEP_ID" in environ))
+    names = (*TASK_VARIABLES, "WANDB_RUN_ID") if "WANDB_SWEEP_ID" in environ else TASK_VARIABLES
     return [f"{name}={environ[name]}" for name in names if name in environ]
 
 

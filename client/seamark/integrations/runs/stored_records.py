@@ -40,7 +40,7 @@ def read(place: str) -> dict[str, bytes]:
         header = area.read_header() if area else b""
         files = msgspec.msgpack.decode(header, type=dict[str, bytes]) if header else {}
         if not header or has_peers():
-            with contextlib.suppress(*[OSError] * bool(header)):
+            with contextlib.suppress(OSError) if header else contextlib.nullcontext():
                 _download(any_store(place, 0 if header else None), files)
                 if area:
                     area.write_header(msgspec.msgpack.encode(files))

@@ -429,7 +429,8 @@ class Follower:
                 continue  # The same command would be refused again.
             self._print(text if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT else "")
             if text.startswith(GOES_ON):
-                self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
+                if "--from-scratch" in sys.argv:
+                    self._print("leave out --from-scratch, which would delete that state")
                 # The same command is not enough for a script that names its directory by the time.
                 self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
         if status.result.startswith(HOSTS_MISSING) or (has_failed and outages.UNREACHABLE in status.result):

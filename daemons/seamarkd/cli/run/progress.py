@@ -118,9 +118,12 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
     # If no host has kept its memory, the count comes from the coordinator, which may have missed the last steps.
     is_lower_bound = all(stamps.repeated_steps < 0 for stamps in incident.stamps.values())
     if steps <= 0:
-        return f"{resumed}; lost {in_words(paused)}" + ", plus any steps that it repeats" * is_lower_bound
-    parts = f"a pause of {in_words(paused)} and {'at least ' * is_lower_bound}{counted(steps, 'repeated step')}"
-    return f"{resumed}; lost " + f"about {in_words(paused + steps * step_seconds)}: " * (step_seconds > 0) + parts
+        return f"{resumed}; lost {in_words(paused)}" + (", plus any steps that it repeats" if is_lower_bound else "")
+    parts = (
+        f"a pause of {in_words(paused)} and {'at least ' if is_lower_bound else ''}{counted(steps, 'repeated step')}"
+    )
+    total = f"about {in_words(paused + steps * step_seconds)}: " if step_seconds > 0 else ""
+    return f"{resumed}; lost {total}{parts}"
 
 
 def activity(status: JobStatus) -> str:

@@ -74,7 +74,7 @@ def _from_coordinator(source: Source, target: Target) -> History:
         shards = coordinator.ask(
             lambda n: DecisionsRequest(n, job, target.dataset, target.shard), Decisions, STATUS_TIMEOUT
         )
-    summary = status.state.lower() + f": {status.sentence}" * (status.sentence != RUNS)
+    summary = status.state.lower() + ("" if status.sentence == RUNS else f": {status.sentence}")
     dates, has_failed = dates_of(incidents), status.state in FAILED_STATES
     return History(summary, incidents.incidents, shards.decisions, shards.now, dates, status.notes, has_failed)
 

@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import compress
 from typing import Any
 
 import msgspec
@@ -72,7 +73,7 @@ def _restarts(kind: str, records: list[FaultCost], amount: _Amount) -> list[Text
 
 def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
     has_sources, has_pauses = any(fault.state_source for fault in faults), any(fault.pause for fault in faults)
-    more = [*[">pause"] * has_pauses, *["state from"] * has_sources]
+    more = list(compress([">pause", "state from"], [has_pauses, has_sources]))
     table = _table("when", "cause", "host", "job/rank", ">cost", ">steps", *more)
     for fault in faults:
         rank = f"{fault.job}/{fault.rank}" if fault.rank >= 0 else fault.job
@@ -80,7 +81,7 @@ def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
         steps = str(fault.steps) if fault.steps >= 0 else "?"
         cells = (date_and_time(fault.at), cause, fault.host or UNKNOWN, rank, amount(fault.rank_seconds), steps)
         paused, source = in_words(fault.pause) if fault.pause else "?", fault.state_source or "?"
-        table.add_row(*map(printable, [*cells, *[paused] * has_pauses, *[source] * has_sources]))
+        table.add_row(*map(printable, [*cells, *compress([paused, source], [has_pauses, has_sources])]))
     return table
 
 

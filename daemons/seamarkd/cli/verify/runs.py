@@ -110,7 +110,9 @@ class Runs:
         files.put("plan", replace(self._plan, kills=list(kills), reference=str(self._home / reference)))
         command = [sys.executable, "-P", "-m", "seamarkd.cli", "run", *self._options, "--standalone", "--name", name]
         command += ["--log-dir", str(files.directory / "logs"), "--shutdown-timeout", "0", "--quiet"]
-        command += ["--max-restarts", "10" if kills else "0", *["--", sys.executable, "-P"] * self._plan.is_command]
+        command += ["--max-restarts", "10" if kills else "0"]
+        if self._plan.is_command:
+            command += ["--", sys.executable, "-P"]
         command += ["-m", "seamark.verifying", str(files.directory)]
         with (files.directory / "terminal.log").open("w+", errors="replace") as terminal:
             job = subprocess.Popen(

@@ -67,7 +67,7 @@ def in_use(cluster: Cluster, job: Job, free: Mapping[str, int]) -> str:
         return ""
     users = listed(f"{holder.job} ({holder.slots})" for holder in _holders(cluster, job, lacks))
     count = sum(lacks.values())
-    return f"lacks {counted(count, 'slot')} on {listed(lacks)}{', used by ' * bool(users)}{users}"
+    return f"lacks {counted(count, 'slot')} on {listed(lacks)}" + (f", used by {users}" if users else "")
 
 
 def out_of_use(cluster: Cluster, job: Job, lost: Mapping[str, int]) -> dict[str, str]:

@@ -314,7 +314,7 @@ class Lifecycle:
         where = f"{ranks} {listed(slot.rank for slot in found)} {start} on {listed({s.node: 0 for s in found})}"
         if not found:
             where = _only_on(job) if job.only_on else "no other node has room for its ranks"
-        job.sentence = f"{why}{'; ' * bool(why)}{where}"
+        job.sentence = f"{why}; {where}" if why else where
         return [persist(job), *cluster.announce(now, job), *cluster.notify_followers(job)]
 
     # --- stop ------------------------------------------------------------------------------------------------

@@ -330,7 +330,7 @@ class LighthouseEvents:
                 continue
             if len(job.slots) < job.spec.min_ranks:
                 apart = explained(slots_by_node(job).keys() | job.former_nodes, self._cluster.links)
-                reason += f"{'; ' * bool(apart)}{apart}"
+                reason += f"; {apart}" if apart else ""
             if job.waiting_since < 0:
                 job.waiting_since = now
             waits = now - job.waiting_since

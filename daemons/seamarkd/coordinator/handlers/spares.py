@@ -135,7 +135,7 @@ class Spares:
             others = len(slots_by_node(job)) - 1 - max(0, len(earlier) - len(found))
             lines.append(outlook(job, node, destination, others))
         left_out = len(lines) - MOST_OUTLOOKS
-        more = [f"and {counted(left_out, 'more job')}: see seamark status"] * (left_out > 0)
+        more = [f"and {counted(left_out, 'more job')}: see seamark status"] if left_out > 0 else []
         return effects, "\n".join([*lines[:MOST_OUTLOOKS], *more])
 
     def _is_able(self, node: str) -> bool:
@@ -168,7 +168,7 @@ class Spares:
         cluster = self._cluster
         job.warm_review_at = now + REVIEW_INTERVAL
         job.warm_failures = {node: at for node, at in job.warm_failures.items() if now - at < RETRY_AFTER}
-        count = wanted(job.spec, len(leaving) * is_replaced(job, len(leaving)))
+        count = wanted(job.spec, len(leaving) if is_replaced(job, len(leaving)) else 0)
         found = destinations(job, cluster.free(now, job), cluster.links, leaving) if count else []
         kept = [node for node in found if node in job.warm][:count]
         effects = [effect for node in sorted(job.warm.keys() - kept) for effect in give_up(cluster, job, node)]

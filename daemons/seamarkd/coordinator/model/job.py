@@ -592,7 +592,7 @@ def success(job: Job) -> str:
     if finished != width:
         text = f"{finished} of {counted(width, 'rank')} completed"
     elif COMMAND in job.spec.env:
-        text = "its command has completed" + f" on all {width} nodes" * (width > 1)
+        text = "its command has completed" + (f" on all {width} nodes" if width > 1 else "")
     else:
         text = "its rank has completed" if width == 1 else f"all {width} ranks completed"
     discarded, lost = len(job.discarded), width - finished - len(job.discarded)

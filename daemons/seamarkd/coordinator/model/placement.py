@@ -106,7 +106,7 @@ def waits_for(
     if agent_away:
         return "waits for its user's agent: seamark up starts it"
     most_first = sorted(free_slots.items(), key=lambda item: -item[1])
-    slots = counted(spec.nproc_per_node, "free slot") + " each" * (spec.min_nodes > 1)
+    slots = counted(spec.nproc_per_node, "free slot") + (" each" if spec.min_nodes > 1 else "")
     slots = "no other job" if COMMAND in spec.env else slots
     room = [
         f"waits for {counted(spec.min_nodes, 'node')} with {slots}",

@@ -91,7 +91,7 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
     """
     ranks = [slot.rank for slot in job.slots if slot.node == node]
     several = len(ranks) > 1
-    who = f"job {job.spec.name}: rank{'s' * several} {listed(ranks)}"
+    who = f"job {job.spec.name}: {'ranks' if several else 'rank'} {listed(ranks)}"
     slots = counted(job.spec.nproc_per_node, "free slot")
     fewer = f"the job continues with {counted(others, 'node')}"
     if job.spec.policy == "min-healthy" and others >= job.spec.min_nodes:

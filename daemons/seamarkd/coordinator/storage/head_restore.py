@@ -144,7 +144,7 @@ def _refuse_other_jobs(path: Path) -> None:
         if jobs:
             names = ", ".join(job.spec.name for job in jobs[:3])
             raise DatabaseFileError(
-                f"{here} has jobs already ({names}{', ...' * (len(jobs) > 3)}). To keep them, run "
+                f"{here} has jobs already ({names}{', ...' if len(jobs) > 3 else ''}). To keep them, run "
                 f"seamark up. To use the copy instead, {where}"
             )
 
