@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from .patching import patch
+from .patching import patch_all
 
 
 def keep_in_this_process(fd: int) -> None:
@@ -38,5 +38,4 @@ def keep_in_this_process(fd: int) -> None:
 
     set_inheritable(False)
     # The other functions of this family call these two.
-    for name in ("execv", "execve"):
-        patch(os, name, wrapped(getattr(os, name)))
+    patch_all([(os, name, wrapped(getattr(os, name))) for name in ("execv", "execve")])

@@ -11,7 +11,7 @@ import functools
 import inspect
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
@@ -27,16 +27,23 @@ def patch(owner: Any, name: str, function: Callable[..., Any]) -> Undo:
     The replacement has the original's name, docstring and signature, and pickles by that name. A module's function is
     also replaced under its aliases, such as ``torch.serialization.save`` for ``torch.save``.
     """
-    original, places = getattr(owner, name), [(owner, name)]
-    if isinstance(owner, ModuleType):
-        places = list(dict.fromkeys([*places, *_aliases(original, name)]))
-        if not (isinstance(original, FunctionType) and isinstance(function, FunctionType)):
+    return patch_all([(owner, name, function)])
+
+
+def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
+    """Applies `patch` to each ``(owner, name, function)``, with one search for aliases, which takes milliseconds."""
+    aliases = _aliases([(owner, name) for owner, name, _ in patches if isinstance(owner, ModuleType)])
+    undos = []
+    for owner, name, function in patches:
+        original = getattr(owner, name)
+        if isinstance(owner, ModuleType) and not (type(original) is type(function) is FunctionType):
             function = _Replacement(function)
-    _replacements[id(function)] = functools.update_wrapper(function, original)
-    if isinstance(owner, type) and name not in vars(owner):
-        # Under the name of the base class, pickle would find the original.
-        function.__module__, function.__qualname__ = owner.__module__, f"{owner.__qualname__}.{name}"
-    return functools.partial(_undo_all, [_replace(*place, function) for place in places])
+        _replacements[id(function)] = functools.update_wrapper(function, original)
+        if isinstance(owner, type) and name not in vars(owner):
+            # Under the name of the base class, pickle would find the original.
+            function.__module__, function.__qualname__ = owner.__module__, f"{owner.__qualname__}.{name}"
+        undos += [_replace(*place, function) for place in [(owner, name), *aliases.get(id(original), [])]]
+    return functools.partial(_undo_all, undos)
 
 
 def unpatched(function: Any) -> Any:
@@ -107,23 +114,25 @@ class _Replacement(functools.partial[Any]):
         return repr(vars(self)["__wrapped__"])
 
 
-def _aliases(function: object, name: str) -> Iterator[tuple[ModuleType, str]]:
-    """Yields each imported module that holds ``function``, with the name under which it does.
+def _aliases(places: list[tuple[ModuleType, str]]) -> dict[int, list[tuple[ModuleType, str]]]:
+    """Returns the imported modules that hold the function at each place, with their names for it, by its id.
 
-    Installed packages have too many globals to read at each restart, so only ``name`` is looked up in them.
+    Installed packages have too many globals to read at each restart, so only the given names are looked up in them.
     """
-    for module in list(sys.modules.values()):
+    found: dict[int, list[tuple[ModuleType, str]]] = {id(getattr(*place)): [] for place in places}
+    given = {name for _, name in places}
+    for module in list(sys.modules.values()) if places else ():
         if issubclass(type(module), ModuleType):
             # An ordinary attribute access would load a lazy module.
             names = object.__getattribute__(module, "__dict__")
-            if "-packages/" not in str(names.get("__file__")):
-                yield from ((module, alias) for alias, value in names.copy().items() if value is function)
-            elif names.get(name) is function:
-                yield module, name
+            for name in given if "-packages/" in str(names.get("__file__")) else list(names):
+                if id(value := names.get(name)) in found:
+                    found[id(value)].append((module, name))
+    return found
 
 
 def _undo_all(undos: list[Undo]) -> None:
-    for undo in undos:
+    for undo in reversed(undos):
         undo()
 
 

@@ -28,6 +28,8 @@ def patched_names(source: str) -> Iterator[str]:
     own = {name for module, name in imports if module.startswith("seamark")}
     for node in nodes:
         match node:
+            case ast.Call(ast.Name("patch_all")) if "patch_all" in helpers:
+                yield ANY_NAME
             case ast.Call(ast.Name(helper), [owner, *rest], named) if helper in helpers:
                 if ast.unparse(owner) not in own:
                     yield from (name.value if type(name) is ast.Constant else ANY_NAME for name in rest[:1])

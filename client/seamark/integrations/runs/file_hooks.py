@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
-from seamark._base.patching import patch
+from seamark._base.patching import patch, patch_all
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
 from seamark._worker.steps import STEPS
@@ -42,7 +42,7 @@ DEEPEST = 24
 HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
 
-_patched: set[tuple[object, str]] = set()
+_installed: list[object] = []
 
 
 def install() -> None:
@@ -54,13 +54,11 @@ def install() -> None:
     ]  # fmt: skip
     if RUN.outputs.is_replaying:
         hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
-    for module, name, hook in hooks:
-        if (module, name) not in _patched:
-            _patched.add((module, name))
-            patch(module, name, functools.partial(hook, original := getattr(module, name)))
-            for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-                if original in supported:
-                    supported.add(getattr(module, name))
+    hooks = [each for each in hooks if each not in _installed]
+    _installed.extend(hooks)
+    patch_all([(module, name, functools.partial(hook, getattr(module, name))) for module, name, hook in hooks])
+    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        supported.update(new for module, name, _ in hooks if (new := getattr(module, name)).__wrapped__ in supported)
 
 
 def watch_saves(owner: Any, name: str, path_name: str) -> None:

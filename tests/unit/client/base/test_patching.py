@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from seamark._base.patching import after_call, before_call, patch
+from seamark._base.patching import after_call, before_call, patch, patch_all
 
 
 class Base:
@@ -68,6 +68,13 @@ def test_aliases_are_patched_and_restored(modules: list[ModuleType]) -> None:
     assert pickle.loads(pickle.dumps(helpers.times)) is package.scale
     undo()
     assert library.scale is package.scale is helpers.times is original
+
+
+def test_functions_of_the_same_name_are_patched_together(modules: list[ModuleType]) -> None:
+    library, package, helpers = modules
+    helpers.scale = lambda: None
+    patch_all([(library, "scale", lambda: "first"), (helpers, "scale", lambda: "second")])
+    assert (package.scale(), helpers.times(), helpers.scale()) == ("first", "first", "second")
 
 
 def test_a_lazy_module_stays_unloaded(
