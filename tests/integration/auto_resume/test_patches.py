@@ -131,9 +131,13 @@ from os import remove
 from shutil import rmtree
 from torch import load
 
+def clean(paths):
+    for path in paths:
+        remove(path), rmtree(path)
+
 def convert(row, opener=open):
-    if path := row["paths"]:
-        open(path), load(path), remove(path), rmtree(path)
+    for path in row["paths"]:
+        open(path), load(path), clean([path])
     return {"count": 0}
 
 %s

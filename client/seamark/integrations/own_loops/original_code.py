@@ -5,8 +5,10 @@ numba compiles it. dill pickles it, and ``datasets`` names the cache of ``map`` 
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
+from collections.abc import Iterator
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -40,6 +42,16 @@ def _patch_numba() -> None:
     before_call(sys.modules["numba.core.bytecode"], "get_code_object", _remove_hooks)
 
 
+@contextlib.contextmanager
+def _without_hooks(function: FunctionType) -> Iterator[None]:
+    hooked = function.__code__
+    _remove_hooks(function)
+    try:
+        yield
+    finally:
+        function.__code__ = hooked
+
+
 def _patch_dill() -> None:
     pickler = sys.modules["dill._dill"].Pickler
     save = pickler.save
@@ -47,12 +59,8 @@ def _patch_dill() -> None:
     def save_without_hooks(self: Any, thing: Any, *more: Any, **named: Any) -> Any:
         if type(thing) is not FunctionType:
             return save(self, thing, *more, **named)
-        hooked = thing.__code__
-        _remove_hooks(thing)
-        try:
+        with _without_hooks(thing):
             return save(self, thing, *more, **named)
-        finally:
-            thing.__code__ = hooked
 
     patch(pickler, "save", save_without_hooks)
 
@@ -64,7 +72,8 @@ def _patch_search_for_globals() -> None:
 
     def search_original(func: Any, *more: Any, **named: Any) -> Any:
         if (original := unpatched(func)) is func:
-            return search(func, *more, **named)
+            with _without_hooks(func) if type(func) is FunctionType else contextlib.nullcontext():
+                return search(func, *more, **named)
         # A recursive function finds its replacement under its own name.
         if (key := (threading.get_ident(), id(original))) in searched:
             return {}
