@@ -42,7 +42,9 @@ def is_seamarks(value, depth=3):
 def holders():
     """Yields the name of each other library's module and class, with the object."""
     for name, module in list(sys.modules.items()):
-        if issubclass(type(module), ModuleType) and not name.startswith(("seamark", "__main__", "__mp_main__")):
+        if issubclass(type(module), ModuleType) and not name.startswith(
+            ("seamark", "support", "__main__", "__mp_main__")
+        ):
             yield name, module
             for key, value in list(vars(module).items()):
                 if issubclass(type(value), type) and not is_seamarks(value):
