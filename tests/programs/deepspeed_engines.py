@@ -121,6 +121,6 @@ assert "without ZeRO" in refusal(lambda: tracked(make(0)))
 engine = make(3)
 callback = type("Callback", (), {})()
 callback.teacher = make(3).module
-assert "has divided callback.teacher" in refusal(lambda: tracked(engine, {"callback": Holder(callback)}))
+assert "has sharded callback.teacher" in refusal(lambda: tracked(engine, {"callback": Holder(callback)}))
 print(f"rank {os.environ['RANK']} has compared all")
 dist.destroy_process_group()

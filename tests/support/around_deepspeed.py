@@ -22,7 +22,7 @@ def check_failures(home: Path, kind: str, preload: str, *, ranks: int = 2) -> An
     Returns:
         The script's result.
     """
-    command, options = [SCRIPT, *kind.split()], ("--preload", preload)
+    command, options = [SCRIPT, *kind.split()], ("--preload", preload, "--checkpoint-dir", str(home / "snapshots"))
     plain = train_plainly(home / "plain", command, ranks=ranks)
     # DeepSpeed calls the optimizer for each flat tensor, and with_faults.py counts these calls.
     calls = len((plain / "rank_0.jsonl").read_text().splitlines())
@@ -31,8 +31,8 @@ def check_failures(home: Path, kind: str, preload: str, *, ranks: int = 2) -> An
     first = train_with_faults(home, faults, command, *options, ranks=ranks, code=143)
     second = train_with_faults(home, faults, command, *options, ranks=ranks)
     assert result_in(home / "out") == result_in(plain), first + second
-    assert first.count("continued from the memory") == 3, first
+    assert "resumed from step" in first, first
     assert "the training continues from step" in second
     assert first.count("note:") == first.count("note: auto-resume is attached") == 1, first
-    assert "differ" not in second
+    assert "differ" not in first + second
     return result_in(plain)

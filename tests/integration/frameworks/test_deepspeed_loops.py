@@ -32,8 +32,9 @@ def test_failures_change_no_weight_no_log_and_no_checkpoint(tmp_path: Path, kind
 
 
 def test_another_number_of_ranks_is_refused(tmp_path: Path) -> None:
-    train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], "--preload", PRELOAD, code=143)
-    terminal = train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], "--preload", PRELOAD, ranks=1, code=3)
+    options = ("--preload", PRELOAD, "--checkpoint-dir", str(tmp_path / "snapshots"))
+    train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], *options, code=143)
+    terminal = train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], *options, ranks=1, code=3)
     assert "DeepSpeed's number of ranks was 2, and is 1 now" in terminal
 
 

@@ -77,6 +77,16 @@ def engine_of(optimizer: object) -> Any:
     return None
 
 
+def loader_parts() -> dict[str, Any]:
+    """Returns the sampler and the dataset of the newest engine's loader, by name, to track them as variables.
+
+    That loader is an iterator, and the search for variables does not look inside iterators.
+    """
+    loaders = [engine.training_dataloader for engine in _has_gradients if engine.training_dataloader is not None]
+    parts = ("data_sampler", "dataset") if loaders else ()
+    return {f"training_dataloader.{name}": getattr(loaders[-1], name, None) for name in parts}
+
+
 def internals() -> Callable[[Any], bool]:
     """Returns a test for the objects inside engines that must not be tracked as variables of the script."""
     ids = set[int]()

@@ -38,7 +38,7 @@ class Start:
 
     def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
         self.scopes = Scopes()
-        self.baseline = Baseline(self.scopes, {}, deepspeed.internals())
+        self.baseline = Baseline(self.scopes, deepspeed.loader_parts(), deepspeed.internals())
         self._earlier = set(map(id, optimizers))
         models = self._models()
         self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
