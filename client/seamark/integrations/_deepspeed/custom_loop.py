@@ -31,6 +31,7 @@ INTERNAL_MODULES = tuple(
     for name in ("monitor", "profiling", "runtime.bf16_optimizer", "runtime.checkpoint_engine", "runtime.zero", "utils")
 )
 """The modules whose objects are saved through `Partitions`, or belong to the process."""
+SHARDS = "weights that ZeRO 3 shards but does not train"
 MOST_REFUSED_SNAPSHOTS = 200
 """The number of consecutive checks that find accumulated gradients, after which the user is warned."""
 
@@ -132,27 +133,25 @@ class Engines:
         if not self._engines:
             return None
         trained = {name: engine for name, engine in self._engines.items() if _check(engine)}
-        in_partitions = set[int]()
-        added: dict[str, Any] = {}
+        objects, in_partitions = dict(objects), set[int]()
         for name, engine in trained.items():
-            added[f"{name} counters"] = deepspeed_engine.counters_of(engine)
+            inner = engine.basic_optimizer
+            inner_name = next((key for key, thing in objects.items() if thing is inner), f"{name} optimizer")
+            objects |= {inner_name: inner, f"{name} counters": deepspeed_engine.counters_of(engine)}
             if _has_partitions(engine):
                 own = set(map(id, deepspeed_engine.trained_weights(engine)))
                 in_partitions |= own
-                partitions = Partitions(engine, set(map(id, engine.module.parameters())) - own)
-                objects = {
-                    key: partitions if thing is engine.basic_optimizer else thing for key, thing in objects.items()
-                }
-                added[f"{name} scaler"] = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
-            elif powers := powers_of(engine.basic_optimizer):
-                added[f"{name} powers of betas"] = _as_value(powers)
+                objects[inner_name] = Partitions(engine, set(map(id, engine.module.parameters())) - own)
+                objects[f"{name} scaler"] = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
+            elif powers := powers_of(inner):
+                objects[f"{name} powers of betas"] = _as_value(powers)
             _name_untested(engine)
-        weights = (weight for module in self._modules for weight in module.parameters(recurse=False))
+        weights = (weight for module in self._modules for weight in module.parameters())
         sharded = {id(each): each for each in weights if hasattr(each, "ds_tensor") and id(each) not in in_partitions}
         # These come first, because loading the partitions gathers the weights that ZeRO 3 keeps whole.
         first = {SHARDS: self._shards(list(sharded.values()))} if sharded else {}
         left_out = {*left_out, *in_partitions, *sharded}
-        return _StateWithEngines(list(trained.values()), {**first, **objects, **added}, position, left_out)
+        return _StateWithEngines(list(trained.values()), first | objects, position, left_out)
 
     def _shards(self, weights: list[Any]) -> Value:
         """Returns this rank's ZeRO 3 shards of untrained weights, such as those of a reference model or an EMA."""
@@ -167,9 +166,6 @@ class Engines:
             deepspeed_engine.fill(shards(), saved)
 
         return Value(shards, load)
-
-
-SHARDS = "weights that ZeRO 3 shards but does not train"
 
 
 class _StateWithEngines(TrackedState):

@@ -186,7 +186,7 @@ class ZeRO(NamedTuple):
     """The name suffixes of values that are not compared, because the user is warned that a failure changes them."""
 
 
-class Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
+class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
     """A proxy for a DeepSpeed engine's optimizer that saves this rank's shard of all non-frozen weights.
 
     Its groups have no parameters, because DeepSpeed manages their gradients. Each tensor is looked up when it is
@@ -295,6 +295,10 @@ class Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
             groups = self._zero.real_dp_process_group
             own = [by_rank[dist.get_rank(group)] for by_rank, group in zip(own, groups, strict=True)]
         return [weight.detach() for weight in (*own, *map(_own, self._untrained))]
+
+
+Partitions = _Partitions
+"""Saved states contain the name of this class, so it has to keep that name."""
 
 
 class PowersOfBetas:
