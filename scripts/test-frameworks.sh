@@ -50,14 +50,17 @@ for name; do
         python -m pytest tests/integration/frameworks/test_deepspeed_loops.py
         python -m pytest tests/integration/*/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
         python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
+        python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
         on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         ;;
     torchtitan)
         install torchtitan==0.3.0
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         # This release can't be imported with an older torch.
         PIP_CONSTRAINT=<(echo torch==2.15.0) install torchtitan==0.4.0 torch==2.15.0
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
     loggers)
         install wandb mlflow-skinny sqlalchemy alembic optuna

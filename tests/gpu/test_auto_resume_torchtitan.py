@@ -7,7 +7,6 @@ import importlib.metadata
 import itertools
 import json
 import pickle
-import random
 import types
 from pathlib import Path
 
@@ -19,11 +18,10 @@ from support.checkout import PROGRAMS
 from support.standalone import standalone, torchrun
 from support.unchanged_scripts import WITH_FAULTS, check_same_training, record_report, train_plainly, train_with_faults
 from support.verifying import verifying
+from support.with_torchtitan import PRELOAD, RECIPES, VERSION, assets_in, needs_torchtitan, titan
 
-VERSION = next((found.version for found in importlib.metadata.distributions(name="torchtitan")), "")
-RECIPES = {"0.3.0": "unchanged.titan_recipes_0_3", "0.4.0": "unchanged.titan_recipes_0_4"}
 pytestmark = [
-    pytest.mark.skipif(VERSION not in RECIPES, reason="needs torchtitan 0.3.0 or 0.4.0"),
+    needs_torchtitan,
     pytest.mark.gpus(2),
     pytest.mark.timeout(1200),
 ]
@@ -33,33 +31,13 @@ only_0_4 = pytest.mark.skipif(VERSION != "0.4.0", reason="needs torchtitan 0.4.0
 FAULTS = "backward:2,update:5,evaluation:6,save:8,save:12"
 """In a step, where the data begins again, in a validation, in a save, and in the last save, of the model alone."""
 
-PRELOAD = ("--preload", "torch._inductor.compile_fx,torch.distributed.checkpoint,torch.distributed.pipelining")
-"""Cheaper for two cores than a spare process for each rank that imports these."""
-
 SIZES = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 16, "num_tokens_per_microbatch": 32}
 """For a loader of 0.4."""
 
 
-def titan(recipe: str) -> list[str]:
-    return ["-m", "torchtitan.train", "--module", RECIPES[VERSION], "--config", recipe]
-
-
 @pytest.fixture(scope="module", autouse=True)
 def _assets(tmp_path_factory):
-    """A tokenizer, and texts that last for five steps of two ranks."""
-    assets, words, chance = tmp_path_factory.mktemp("assets"), [f"w{number}" for number in range(60)], random.Random(0)
-    vocabulary = {word: number for number, word in enumerate(["<s>", "</s>", "[UNK]", *words])}
-    model = {"type": "WordLevel", "vocab": vocabulary, "unk_token": "[UNK]"}
-    tokenizer = {"version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "Whitespace"}, "model": model}
-    (assets / "tokenizer.json").write_text(json.dumps(tokenizer))
-    (assets / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
-    texts = [" ".join(chance.choices(words, k=12)) for _ in range(24)]
-    (assets / "texts.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
-    (assets / "texts.txt").write_text("\n".join(texts))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TITAN_ASSETS", str(assets))
-        patch.setenv("HF_HUB_OFFLINE", "1")
-        patch.setenv("PYTHONPATH", str(PROGRAMS), prepend=":")
+    with assets_in(tmp_path_factory.mktemp("assets")):
         yield
 
 

@@ -6,11 +6,16 @@
 Each fault comes once, at the first such moment after so many steps. ``term`` sends SIGTERM to the launcher,
 ``error`` raises an exception, and at ``pause`` the rank waits for a signal. The hooks are torch's, so they work for any
 framework.
+
+``start`` comes before the first update, and ``end`` after the script's last line. ``restore`` comes in a restarted
+process, when the script raises the audit event "test.restore", or else before its first update.
+With HIDDEN_STATE in the environment, each step depends on a random number generator in C.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import hashlib
 import json
 import os
@@ -64,7 +69,8 @@ def reach(moment, before=lambda: None):
             continue
         # Only rank 0 is sure to write files.
         is_victim = (0 if moment == "save" else (number + 1) % RANKS) == RANK and os.getpid() == PID
-        if is_victim and planned == moment and len(seen) >= int(steps) and steps_of_process:
+        is_due = moment == "end" or bool(steps_of_process) != (moment in ("start", "restore"))
+        if is_victim and planned == moment and len(seen) >= int(steps) and is_due:
             before()
             with open(done, "a", opener=os.open) as file:
                 file.write(str(time.monotonic()))
@@ -90,10 +96,11 @@ def preempt():
 
 
 def backward(*arguments, plain=torch.autograd.backward, **named):
-    reach("backward")
-    reach("error")
-    reach("term")
-    reach("pause")
+    for moment in ("start", "restore", "backward", "error", "term", "pause"):
+        reach(moment)
+    if "HIDDEN_STATE" in os.environ:
+        # The next dropout gets other random numbers.
+        torch.rand(1 + ctypes.CDLL(None).lrand48() % 1000)
     return plain(*arguments, **named)
 
 
@@ -117,6 +124,8 @@ register_optimizer_step_post_hook(after_update)
 torch.autograd.backward, torch.save = backward, save
 if any(moment == "evaluation" for moment, _ in FAULTS):
     torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
+if any(moment == "restore" for moment, _ in FAULTS):
+    sys.addaudithook(lambda event, _: event == "test.restore" and reach("restore"))
 os.chdir(OUT)
 if sys.argv[3] == "-m":
     sys.argv = sys.argv[4:]
@@ -124,3 +133,4 @@ if sys.argv[3] == "-m":
 else:
     sys.argv = sys.argv[3:]
     runpy.run_path(sys.argv[0], run_name="__main__")
+reach("end")

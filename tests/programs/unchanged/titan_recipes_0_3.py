@@ -55,6 +55,12 @@ def fsdp():
     return config
 
 
+def without_checkpoints():
+    config = fsdp()
+    config.checkpoint.enable, config.training.steps = False, 24
+    return config
+
+
 def with_all_parts():
     return fsdp()
 

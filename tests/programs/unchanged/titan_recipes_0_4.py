@@ -129,6 +129,12 @@ def fsdp(**degrees):
     return config
 
 
+def without_checkpoints():
+    config = fsdp()
+    config.checkpointer, config.training.steps = None, 24
+    return config
+
+
 def with_all_parts():
     config = fsdp()
     cuda_graph._wrap_with_cuda_graph = lambda function, **_: function
