@@ -7,7 +7,7 @@ import random
 
 Recipe = dict[str, str]
 
-LONG_SHARE = 0.75
+LONG_SHARE = 0.8
 """The share of seeds that aim at a long rollback. At least half of all must get one, and some miss it."""
 
 OPTIMIZERS = "SGD Adadelta Adafactor Adagrad Adam AdamW Adamax ASGD LBFGS Muon NAdam RAdam RMSprop Rprop SparseAdam"
