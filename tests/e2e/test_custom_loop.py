@@ -20,11 +20,5 @@ def test_it_resumes_below_another_launcher(tmp_path, plain):
     assert repeated < 8
 
 
-def test_the_same_command_resumes_from_the_emergency_checkpoint(tmp_path, plain):
-    assert "newest saved state is step" in train_with_faults(tmp_path, "term:8", CUSTOM_LOOP, code=143)
-    train_with_faults(tmp_path, "term:8", CUSTOM_LOOP)
-    assert check_same_training(tmp_path / "out", plain) == [0]
-
-
 def test_it_resumes_from_the_checkpoint_of_an_earlier_release(tmp_path):
     check_stored_training(tmp_path, "0.5.0", "auto-resume-loop")

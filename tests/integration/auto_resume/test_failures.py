@@ -1,56 +1,24 @@
-"""The same failures hit each kind of loop, with the default settings, and each step has the bits of torchrun."""
+"""The same failures hit each kind of loop, with the default settings. The right result is that of torchrun."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
-import psutil
 import pytest
 
 from support import with_deepspeed, with_torchtitan
-from support.checkout import PROGRAMS
-from support.standalone import Standalone, descendants_of, standalone, wait_for
-from support.unchanged_scripts import WITH_FAULTS, steps_by_process, train_plainly
+from support.failure_suite import ADAPTERS, Adapter, check_failures, run_job
 
 pytestmark = pytest.mark.timeout(1500)
 
-SCRIPTS, TIMEOUT = PROGRAMS / "adapters", 600.0
-
-
-class Adapter(NamedTuple):
-    """A kind of loop. ``--preload`` only saves time, and ``reference`` is the script without Seamark's calls."""
-
-    command: list[str | Path]
-    options: tuple[str, ...]
-    steps: int = 48
-    reference: list[Path] | None = None
-
-
-def unchanged(script: str, module: str) -> Adapter:
-    return Adapter([SCRIPTS / script], ("--auto-resume", "--preload", f"numpy,torch,torch._dynamo,{module}"))
-
-
-ADAPTERS = {
-    "custom": Adapter([SCRIPTS / "custom_loop.py"], ("--auto-resume",)),
-    "track": Adapter([SCRIPTS / "tracked_loop.py"], (), reference=[SCRIPTS / "custom_loop.py"]),
-    "transformers": unchanged("transformers_trainer.py", "transformers.trainer"),
-    "lightning": unchanged("lightning_trainer.py", "lightning.pytorch"),
-    "deepspeed": unchanged("deepspeed_loop.py", "torch.utils.cpp_extension,deepspeed"),
-    "torchtitan": Adapter(
-        with_torchtitan.titan("without_checkpoints"), ("--auto-resume", *with_torchtitan.PRELOAD), steps=24
-    ),
-}
 NEEDS = {"deepspeed": with_deepspeed.needs_deepspeed, "torchtitan": with_torchtitan.needs_torchtitan}
 
 
 @pytest.fixture(params=[pytest.param(name, marks=NEEDS.get(name, ())) for name in ADAPTERS])
 def adapter(request, tmp_path_factory, monkeypatch) -> Iterator[Adapter]:
-    monkeypatch.setenv("PYTHONPATH", str(SCRIPTS), prepend=":")
     with contextlib.ExitStack() as stack:
         if request.param == "torchtitan":
             stack.enter_context(with_torchtitan.assets_in(tmp_path_factory.mktemp("assets")))
@@ -59,76 +27,8 @@ def adapter(request, tmp_path_factory, monkeypatch) -> Iterator[Adapter]:
         yield ADAPTERS[request.param]
 
 
-def job_of(adapter: Adapter, out: Path, faults: str) -> tuple[tuple[str, ...], dict]:
-    arguments = (str(out), faults, *map(str, adapter.command))
-    out.mkdir(exist_ok=True)
-    script = {"script": WITH_FAULTS, "arguments": arguments, "prefix": ("env", "--chdir", str(out))}
-    return ("--nproc-per-node", "2", *adapter.options), script
-
-
-def run_job(home: Path, adapter: Adapter, out: Path, faults: str, code: int = 0) -> str:
-    """Returns the terminal's text."""
-    options, script = job_of(adapter, out, faults)
-    with standalone(home, *options, **script) as run:
-        assert run.finish(TIMEOUT) == code, run.text() + run.logs()
-        return " ".join(run.text().split())
-
-
-def lose_the_host(home: Path, adapter: Adapter, out: Path, faults: str, last_fault: Path) -> str:
-    """Runs a job until a fault, and kills all its processes at once, so that none can save."""
-    options, script = job_of(adapter, out, faults)
-    with contextlib.closing(Standalone(home, *options, **script)) as run, run.temporary:
-        wait_for("the last fault", lambda: run.check_alive() or last_fault.exists(), TIMEOUT)
-        command = psutil.Process(run.process.pid)
-        processes = [command, *command.children(recursive=True)]
-        for end in (psutil.Process.suspend, psutil.Process.kill):
-            for process in processes:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    end(process)
-        run.finish()
-        wait_for("the end of the job's processes", lambda: not descendants_of(str(home)))
-        return " ".join(run.text().split())
-
-
-def spans(out: Path, plain: Path, rank: int) -> list[range]:
-    """The steps that each process of a rank has made, which must be consecutive steps of the plain run."""
-    (expected,), found = steps_by_process(plain, rank), []
-    for steps in steps_by_process(out, rank):
-        assert steps[0] in expected, f"rank {rank} has resumed with another state, after {found}"
-        first = expected.index(steps[0])
-        assert steps == expected[first : first + len(steps)], f"rank {rank} differs after its resume at {first}"
-        found.append(range(first, first + len(steps)))
-    assert {step for span in found for step in span} == set(range(len(expected)))
-    return found
-
-
-def results(out: Path) -> dict[str, object]:
-    return {path.name: json.loads(path.read_text()) for path in out.glob("result-*.json")}
-
-
 def test_a_run_survives_each_kind_of_failure(tmp_path: Path, adapter: Adapter) -> None:
-    out, eighth = tmp_path / "out", adapter.steps // 8
-    faults = f"start:0,term:3,update:{5 * eighth},restore:1,error:{6 * eighth},pause:{7 * eighth},end:0"
-
-    # A kill before the first snapshot, and SIGTERM.
-    terminal = run_job(tmp_path / "1", adapter, out, faults, code=143)
-    # The same command again: a kill, another one during the resume, an exception, and the loss of the host's memory.
-    terminal += lose_the_host(tmp_path / "2", adapter, out, faults, out / "fault_5")
-    # The same command on a new host, and a kill after the loop's end.
-    terminal += run_job(tmp_path / "3", adapter, out, faults)
-
-    assert len(list(out.glob("fault_*"))) == faults.count(":"), terminal
-    plain = train_plainly(tmp_path / "plain", adapter.reference or adapter.command, timeout=TIMEOUT)
-    assert results(out) == results(plain)
-    for rank in range(2):
-        first, *later = spans(out, plain, rank)
-        after_sigterm, after_kill, after_exception, on_new_host, *after_the_end = later
-        assert after_sigterm.start == first.stop, "SIGTERM loses no step"
-        assert after_exception.start >= after_kill.start > after_sigterm.start, "these resume from memory"
-        assert on_new_host.start >= first.stop, "this resumes from the disk"
-        assert all(span.start > on_new_host.start for span in after_the_end), "this resumes from memory"
-    assert not re.search("differ|without auto-resume|not restored|internal error", terminal), terminal
-    assert not list(out.rglob("_seamark*"))
+    check_failures(tmp_path, adapter)
 
 
 def test_the_terminal_says_that_a_step_with_hidden_state_differs(tmp_path: Path, adapter: Adapter, monkeypatch) -> None:

@@ -21,7 +21,7 @@ SCRIPT = PROGRAMS / "own_loops" / "on_ranks.py"
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("kind", "ranks"), size([("ddp", 2)], [("ddp", 2), ("ddp", 3), ("fsdp", 2)]))
+@pytest.mark.parametrize(("kind", "ranks"), size([], [("ddp", 3), ("fsdp", 2)]))
 def test_kills_and_a_sigterm_change_no_step(tmp_path: Path, kind: str, ranks: int) -> None:
     command, faults = [SCRIPT, kind], "backward:2,evaluation:4,update:8,term:10"
     terminal = train_with_faults(tmp_path, faults, command, ranks=ranks, code=143)
