@@ -11,38 +11,53 @@ from types import ModuleType
 from typing import Any
 
 
-class AfterImport(importlib.abc.MetaPathFinder):
+class AfterImport:
     """Calls a function when the script has imported a module. A script may look for it without importing it."""
 
     def __init__(self, module: str, then: Callable[[], object]) -> None:
         self._module = module
         self._then = then
-        self._is_searching = False
 
     def install(self) -> None:
         """Installs the import hook, or calls the function immediately if the module is already imported."""
         if self._module in sys.modules:
             self._then()
-        else:
-            sys.meta_path.insert(0, self)
+            return
+        _FINDER.waiting.setdefault(self._module, []).append(self._then)
+        if _FINDER in sys.meta_path:
+            sys.meta_path.remove(_FINDER)
+        sys.meta_path.insert(0, _FINDER)
+
+
+class _WaitingFinder(importlib.abc.MetaPathFinder):
+    """The one import hook for all awaited modules, because some trainers look for a missing module in every step."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[str, list[Callable[[], object]]] = {}
+        self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name != self._module or self._is_searching:
+        if name not in self.waiting or name in self._searching:
             return None
-        self._is_searching = True
+        self._searching.add(name)
         try:
             spec = importlib.util.find_spec(name)
         finally:
-            self._is_searching = False
+            self._searching.discard(name)
         if spec is not None:
             loader: Any = spec.loader
             execute = loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                if self in sys.meta_path:
+                functions = self.waiting.pop(name, ())
+                if not self.waiting and self in sys.meta_path:
                     sys.meta_path.remove(self)
-                    self._then()
+                for then in functions:
+                    then()
 
             loader.exec_module = exec_module
         return spec
+
+
+_FINDER = _WaitingFinder()

@@ -53,10 +53,13 @@ class Seeds(NamedTuple):
 
 def get_random_numbers() -> dict[str, Any]:
     """The states of the generators of torch, numpy and ``random``, as tensors and plain data."""
+    # Reading NumPy's state takes 0.1 ms, so it is cached until the RNG's memory changes.
+    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if type(bits) is np.random.MT19937 else None
     states: dict[str, Any] = {
         "torch": torch.get_rng_state(),
         "random": random.getstate(),
-        "numpy": _numpy_state(),
+        "numpy": _last_of_numpy[1] if memory and memory == _last_of_numpy[0] else _read_numpy_state(memory),
     }
     if torch.cuda.is_initialized():
         own = gpu.own()
@@ -68,15 +71,11 @@ def get_random_numbers() -> dict[str, Any]:
     return states
 
 
-def _numpy_state() -> tuple[Any, ...]:
-    """Returns NumPy's global RNG state. Reading it takes 0.1 ms, so it is cached until the RNG's memory changes."""
+def _read_numpy_state(memory: bytes | None) -> tuple[Any, ...]:
     global _last_of_numpy
-    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
-    memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if type(bits) is np.random.MT19937 else None
-    if memory is None or memory != _last_of_numpy[0]:
-        kind, keys, position, has_gauss, gauss = np.random.get_state()
-        # The second of a pair of normal numbers is drawn without a change in that memory.
-        _last_of_numpy = None if has_gauss else memory, (kind, np.array(keys).tolist(), position, has_gauss, gauss)
+    kind, keys, position, has_gauss, gauss = np.random.get_state()
+    # The second of a pair of normal numbers is drawn without a change in that memory.
+    _last_of_numpy = None if has_gauss else memory, (kind, np.array(keys).tolist(), position, has_gauss, gauss)
     return _last_of_numpy[1]
 
 

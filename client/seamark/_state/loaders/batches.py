@@ -337,7 +337,7 @@ class Batches(Generic[Batch]):
         taken, draws, oldest = before.taken, before.draws, before.taken - 2 * COMPARED
         if drawn:
             # A wrapper or a sampler may have drawn for a batch several steps before it is used.
-            ahead = self._passes.loaded_ahead(COMPARED - 2)
+            ahead = max(self._passes.loaded_ahead, COMPARED - 2)
             draws = {**draws, taken: drawn}
             if len(draws) > ahead + 2:
                 oldest = max(oldest, min(min(draws) + ahead, taken - 1))

@@ -276,12 +276,13 @@ class Passes:
 
     Attributes:
         has_skipped: whether fast-forwarding skipped a batch.
+        loaded_ahead: after `take`, the most batches that a pass would have to load again, including prefetched ones.
         are_kept: whether a wrapper has cached the placeholder batches.
         is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
     """
 
     def __init__(self, *, is_in_snapshots: bool = True) -> None:
-        self._count, self.is_in_snapshots = 0, is_in_snapshots
+        self._count, self.loaded_ahead, self.is_in_snapshots = 0, 0, is_in_snapshots
         self._open: dict[int, tuple[Pass, weakref.ref[Any]]] = {}
         self._saved: Saved = 0, {}
         self._skips = self.has_skipped = self.are_kept = False
@@ -306,11 +307,14 @@ class Passes:
             batch = fetch(*arguments)
         finally:
             _thread.passes = outer
+        self.loaded_ahead = 0
         for number, (found, _) in list(self._open.items()):
             if found.handed == before.get(number):
                 self._drop_if_used_up(number)
             else:
                 found.after_take(before.get(number, 0))
+            if number in self._open:
+                self.loaded_ahead = max(self.loaded_ahead, found._issued - found.first_real)
         return batch
 
     @contextlib.contextmanager
@@ -330,12 +334,6 @@ class Passes:
         found, iterator = self._open[number]
         if (found.has_ended or data_loader.watcher_of(iterator()) is not found) and found.is_used_up():
             del self._open[number]
-
-    def loaded_ahead(self, at_least: int) -> int:
-        """Returns the most batches of a pass, from its ``first_real`` on, whose indices the sampler has given."""
-        for found, _ in self._open.values():
-            at_least = max(at_least, found._issued - found.first_real)
-        return at_least
 
     def are_received(self) -> bool:
         """Whether the batches come from another rank, while this rank's passes have yielded none."""

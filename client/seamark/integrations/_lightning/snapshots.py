@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import operator
 import os
 import sys
 import zlib
@@ -50,6 +51,7 @@ REFUSED = {
 }
 ONLY_SHOW = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor")
 """Callbacks that only display or monitor. Their state is process-local and is not saved."""
+_SCHEDULER = operator.attrgetter("scheduler")
 
 _fitting: list[Any] = []
 """The trainers that are currently fitting. A trainer run by another trainer's callback is part of the outer step."""
@@ -169,6 +171,9 @@ class FitLoop:
         self._epoch_begin: dict[str, Any] = {}
         """The RNG state before the current epoch's start hooks ran."""
         self._stepped: list[Any] = []
+        """The optimizers and LR schedulers at the start of training."""
+        self._step_at_fetch: int | None = None
+        """Lightning's ``global_step`` when the current batch was fetched, or None if there was no batch."""
         self._left_out: Any = None
         """The checkpoint that would have been loaded, if the saved state is used in its place."""
 
@@ -176,6 +181,7 @@ class FitLoop:
     def attached(self) -> Iterator[None]:
         """Installs the snapshot hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        self._fetcher = _Fetcher(self._next_batch)
         # After a validation, FSDP1 keeps whole weights, and would not see that the shards have been loaded.
         is_unchecked = self._has_state and _is_a(trainer.strategy, "FSDPStrategy")
         with (
@@ -190,6 +196,8 @@ class FitLoop:
             try:
                 yield
             finally:
+                # This cycle of references would keep the model alive.
+                del self._fetcher
                 # They may save the state when the exception has left the training.
                 for callback in trainer.checkpoint_callbacks if self._adapter.run.is_refused else ():
                     callback.on_exception = lambda *_: None
@@ -221,7 +229,8 @@ class FitLoop:
             cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
             with explained():
                 raise RestartAbort(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
-        self._is_on, self._saved, self._stepped = True, adapter.saved, self._optimizers_and_schedules()
+        self._is_on, self._saved = True, adapter.saved
+        self._stepped = [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]
         if self._saved is not None and adapter.has_ended:
             self._load(is_last=True)
 
@@ -253,21 +262,20 @@ class FitLoop:
         if not self._is_on:
             advance(fetcher)
             return
-        trainer, before = self._trainer, []
-
-        def next_batch() -> Any:
-            batch = self._next_batch()
-            before.append(trainer.global_step)
-            return batch
-
-        advance(_Fetcher(fetcher, next_batch))
-        if before and (trainer.global_step != before[0] or not trainer.lightning_module.automatic_optimization):
+        trainer, self._step_at_fetch = self._trainer, None
+        self._fetcher.original = fetcher
+        advance(self._fetcher)
+        is_manual = not trainer.lightning_module.automatic_optimization
+        if self._step_at_fetch is not None and (trainer.global_step != self._step_at_fetch or is_manual):
             self._lifecycle.step_ended()
         else:
             self._lifecycle.run.call.ping()
 
     def _before_step(self) -> None:
-        if self._stepped and list(map(id, self._stepped)) != list(map(id, self._optimizers_and_schedules())):
+        trainer = self._trainer
+        self._step_at_fetch = trainer.global_step
+        # Optimizers and schedulers compare by identity.
+        if self._stepped and self._stepped != [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]:
             self._stepped = []
             self._lifecycle.give_up("the script has replaced an optimizer or an LR scheduler")
         self._lifecycle.step_begins()
@@ -366,13 +374,14 @@ def _by_class(things: list[Any]) -> dict[str, Any]:
 
 
 class _Fetcher:
-    """A proxy for Lightning's data fetcher during one ``advance``, which uses only the batch of each fetched tuple."""
+    """A proxy for Lightning's data fetcher. ``advance`` uses only the batch of each fetched tuple."""
 
-    def __init__(self, fetcher: Any, next_batch: Callable[[], Any]) -> None:
-        self._fetcher, self._next_batch = fetcher, next_batch
+    def __init__(self, next_batch: Callable[[], Any]) -> None:
+        self.original: Any = None
+        self._next_batch = next_batch
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._fetcher, name)
+        return getattr(self.original, name)
 
     def __next__(self) -> tuple[Any, int, int]:
         return self._next_batch(), 0, 0

@@ -48,7 +48,7 @@ PROBE = """
         "wakeup": signal.set_wakeup_fd(-1),
         "ignored": [int(line.split()[1], 16) & ~LIBC for line in open("/proc/self/status") if line[:6] == "SigIgn"],
         "stdin": os.readlink("/proc/self/fd/0"), "stdio": [sys.stdout.encoding, sys.stdout.errors],
-        "umask": os.umask(0), "meta_path": len([f for f in sys.meta_path if getattr(f, "_module", "") != "torch"]),
+        "umask": os.umask(0), "meta_path": len([f for f in sys.meta_path if [*getattr(f, "waiting", ())] != ["torch"]]),
         "threads": [t.name for t in threading.enumerate()],
         "command": open("/proc/self/cmdline").read().rstrip("\\0").split("\\0"),
         "parent": str(multiprocessing.parent_process()),
