@@ -126,6 +126,8 @@ TEMPORARY = (
           "Check the imports that were done in advance, and keep them from initializing CUDA."),
     Patch("os.environ.__class__", "keeper/imports/preload.py", When.STANDBY,
           "Record which modules read which environment variables on import."),
+    Patch("builtins.compile", "integrations/own_loops/importing.py", When.AUTO,
+          "Get the syntax tree that another import hook has made of a module, to rewrite its loops too."),
     Patch("runpy._run_module_as_main sys.path_hooks", "integrations/_core/launched_programs.py", When.CHILD,
           "Rewrite a child's main script. Both are restored before it runs."),
     Patch("transformers.Trainer.{_run_epoch,_save_checkpoint} transformers.trainer.speed_metrics",

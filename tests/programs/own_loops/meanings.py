@@ -140,6 +140,33 @@ def probe_persistent_workers_end_with_their_loop():
     assert not multiprocessing.active_children()
 
 
+def probe_persistent_workers_end_with_their_iterator():
+    loader = DataLoader(range(3), num_workers=1, persistent_workers=True)
+    batches = iter(loader)
+    next(batches)
+    del loader
+    assert next(batches) == 1
+    del batches
+    assert not multiprocessing.active_children()
+
+
+def probe_an_iterator_takes_its_data_set_along():
+    reference = weakref.ref(rows := torch.ones(3))
+    batches = iter(DataLoader(rows))
+    next(batches)
+    del rows, batches
+    assert reference() is None
+
+
+def probe_an_iterator_takes_its_container_along():
+    for make in (lambda thing: [1, thing], lambda thing: {1: 1, 2: thing}.values()):
+        reference = weakref.ref(thing := Thing())
+        items = iter(make(thing))
+        next(items)
+        del thing, items
+        assert reference() is None
+
+
 def run_probes(place):
     if place == sys.argv[1]:
         [(seen.clear(), probe()) for name, probe in list(globals().items()) if name.startswith("probe_")]

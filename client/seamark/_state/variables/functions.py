@@ -20,8 +20,13 @@ import torch
 from seamark._base.user_code import codes_in, is_training_file
 from seamark._state.variables.kinds import SCALARS, find_loaded
 
-LIBRARIES = ("torch.optim.lr_scheduler", "torch.optim.swa_utils", "transformers.optimization")
-"""Library modules whose functions may be restored, because they only compute learning rates and averages."""
+LIBRARIES = (
+    "torch.optim.lr_scheduler",
+    "torch.optim.swa_utils",
+    "transformers.optimization",
+    torch.utils.data.default_collate.__module__,
+)
+"""Library modules whose functions may be restored, because they only compute learning rates, averages and batches."""
 
 CodeName = tuple[str, str, int]
 """A module, a qualified name, and a checksum that tells lambdas apart. It is a stored format."""

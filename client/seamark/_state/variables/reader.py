@@ -34,6 +34,7 @@ from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES, class_name
 from seamark._torch import gpu
+from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
 from seamark._torch.tensors import has_memory, is_sharded, local
 
@@ -327,6 +328,9 @@ class VariableReader:
             defaultdict.__init__(thing, None if factory is MISSING else factory)
         if isinstance(thing, nn.Module):
             vars(thing).update(vars(nn.Module()))
+        elif isinstance(thing, torch.utils.data.DataLoader):
+            # Snapshots leave out the loader's persistent workers.
+            vars(thing)[PRIVATE_ITERATOR] = None
         return thing
 
     def _data(self, node: tuple[Any, ...], present: Any, *, in_place: bool) -> Any:

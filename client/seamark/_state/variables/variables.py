@@ -32,8 +32,11 @@ CURE = "If the result depends on that, keep it in tensors, arrays or small conta
 class Iterators(Protocol):
     """Saves and restores the iterators that the script advances with ``next()``."""
 
-    def positions(self) -> dict[int, tuple[Any, Any]]:
-        """By the id of an iterator: what it was made from, or None, and its position as plain data."""
+    def ids(self) -> set[int]:
+        """Returns the ids of all iterators that have a position. It may include those of other objects."""
+
+    def position_of(self, iterator: Any) -> tuple[Any, Any] | None:
+        """Returns what an iterator was made from, or None, and its position as plain data. None if it has none."""
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """Returns an iterator at this position, or `MISSING`. The first two arguments may be `MISSING` too."""
@@ -149,16 +152,19 @@ class Variables:
     def _write(self, room: Budget, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> VariableWriter:
         baseline = self.baseline
         addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
-        positions = self.iterators.positions() if self.iterators and room is WHOLE else {}
-        for number in positions.keys() & baseline.nodes.keys():
+        iterators = self.iterators if room is WHOLE else None
+        position_of = iterators.position_of if iterators else lambda _: None
+        known = baseline.nodes.keys() & (iterators.ids() if iterators else ())
+        positions = {number: found for number in known if (found := position_of(baseline.nodes[number].get()))}
+        for number, (source, _) in positions.items():
             # A loader with persistent workers returns the same iterator for each pass.
-            if positions[number][0] is not None:
+            if source is not None:
                 baseline.forget(number)
 
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
-        others = Others(is_kept, self._parameter_like, lambda found: positions.get(id(found)))
+        others = Others(is_kept, self._parameter_like, position_of)
         writer = VariableWriter(baseline, others, room, room if self.has_whole_data_sets() else SMALL)
         for scope, variables in baseline.variables().items():
             writer.add_variables(scope, variables)
@@ -328,12 +334,12 @@ class Variables:
         With ``but_unused``, a generator counts only from its first item on.
         """
         idle = {inspect.GEN_CLOSED, *([inspect.GEN_CREATED] if but_unused else [])}
-        known = {*but, *(self.iterators.positions() if self.iterators else ())}
         names = [
             name
             for variables in self.baseline.variables().values()
             for name, thing in variables.items()
-            if self.baseline.node_of(thing) and id(thing) not in known and kinds.kind_of(thing) is Kind.ITERATOR
+            if self.baseline.node_of(thing) and id(thing) not in but and kinds.kind_of(thing) is Kind.ITERATOR
+            if not (self.iterators and self.iterators.position_of(thing))
             if not kinds.restarts_at_iter(thing)
             if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
         ]

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import ast
+import builtins
 import contextlib
 import importlib.machinery
 import runpy
-from itertools import repeat as repeat
+import threading
+import warnings
 from types import CodeType
 from typing import Any
 
-from seamark._base.patching import patch
+from seamark._base.patching import patch, replaced
 from seamark._base.user_code import HOOKED_FILES, is_users_file
 from seamark._worker.hook_errors import contained
 from seamark.integrations.own_loops import original_code, packages
 from seamark.integrations.own_loops.loop_hooks import sites
 from seamark.integrations.own_loops.rewriting import rewritten
 from seamark.integrations.runs.run import RUN
+
+_replacing_compile = threading.RLock()
 
 
 def install() -> None:
@@ -31,7 +36,7 @@ def install() -> None:
             raise error.with_traceback(None) from None
         if code is None or not (is_users_file(code.co_filename) or packages.may_train(code)):
             return code
-        return with_hooks(code, loader.get_data(loader.path), fullname)
+        return with_hooks(code, loader.get_data(loader.path), fullname, loader)
 
     def get_rewritten_script(*arguments: Any) -> Any:
         """Instruments a script for ``runpy.run_path``, whose helper's signature varies between Python versions."""
@@ -47,18 +52,48 @@ def install() -> None:
     original_code.install()
 
 
-def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
-    """Returns instrumented code for a user's file or an installed module that may train, otherwise ``code``."""
+def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -> CodeType:
+    """Returns instrumented code for a user's file or an installed module that may train, otherwise ``code``.
+
+    ``loader`` is the ``SourceFileLoader`` that has compiled ``code``, if any. Its changes to the source are kept.
+    """
     if is_own := is_users_file(path := code.co_filename):
         RUN.add_source(path, source)
     elif not packages.may_train(code):
         return code
     # The file may have changed meanwhile, or be nested too deeply.
     with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
-        new, found = (rewritten if is_own else packages.rewritten)(source, path, module)
+        if loader is None or _compiles_plainly(loader):
+            new, found = (rewritten if is_own else packages.rewritten)(source, path, module)
+        elif changed := _compiled_by(loader, source, path):
+            new, found = rewritten(changed, path, module, is_installed=not is_own)
+        else:
+            return code
         sites.update({site.name: site for site in found})
         if new:
             original_code.BY_FILE[path] = code
             HOOKED_FILES.add(path)
             return new
     return code
+
+
+def _compiles_plainly(loader: Any) -> bool:
+    method = getattr(loader.source_to_code, "__code__", None)
+    return method is not None and method.co_filename == "<frozen importlib._bootstrap_external>"
+
+
+def _compiled_by(loader: Any, source: bytes, path: str) -> bytes | str | ast.Module | None:
+    """Returns the text or syntax tree that another import hook, such as that of typeguard, makes of ``source``.
+
+    Returns None if the hook changes the bytecode too. Then the module has to run without Seamark's hooks.
+    """
+    compiled, builtin_compile = list[tuple[Any, Any]](), builtins.compile
+
+    def compile_and_record(source: Any, *arguments: Any, **named: Any) -> Any:
+        compiled.append((source, result := builtin_compile(source, *arguments, **named)))
+        return result
+
+    # The loader has shown its warnings already.
+    with _replacing_compile, warnings.catch_warnings(action="ignore"), replaced(builtins, compile=compile_and_record):
+        code = loader.source_to_code(source, path)
+    return next((given for given, result in compiled if result is code), None)

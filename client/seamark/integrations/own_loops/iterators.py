@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import functools
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -16,8 +17,10 @@ from seamark._state.loaders.passes import Passes, taking_passes
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
 from seamark._state.variables.kinds import SCALARS, Kind, kind_of, restarts_at_iter
+from seamark._torch.data_loader import persistent_iterator
 from seamark._torch.group import own_rank
 from seamark._worker.steps import STEPS
+from seamark.integrations.own_loops.container_iterators import CONTAINERS, ITERATORS, source_and_position
 
 MOST_ITERATORS = 64
 """The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
@@ -52,12 +55,17 @@ class _Followed:
     """
 
     def __init__(self, source: Any, followed: dict[int, _Followed], *, restarts: bool = False) -> None:
-        self.source, self._followed, self._restarts = source, followed, restarts
+        self._source: Callable[[], Any] = lambda: source
+        self._followed, self._restarts = followed, restarts
         self.items = _Items(self, int(restarts), own_rank(), "next()")
         self.iterator: _Weak | None = None
         self.held: Any = None
         """A strong reference to the iterator, kept until it is handed to the script."""
         self.step, self.in_step, self.is_exhausted = 0, 0, False
+
+    @property
+    def source(self) -> Any:
+        return self._source()
 
     def position(self) -> Position:
         """Returns the iterator's position.
@@ -68,17 +76,39 @@ class _Followed:
         return found._replace(digests={}, passes=found.passes and (found.passes[0], {})) if self.is_exhausted else found
 
     def __iter__(self) -> Iterator[Any]:
-        if self.source is not None:
-            self.take_on(iter(self.source))
+        if (source := self.source) is not None:
+            self.take_on(iterator := iter(source))
+            if issubclass(type(source), DataLoader) and persistent_iterator(source) is iterator:
+                # Through its loader, this entry would keep the iterator and its workers alive for good.
+                settings = {name: None if value is iterator else value for name, value in vars(source).items()}
+                self._source = functools.partial(_loader_or_copy, weakref.ref(source), type(source), settings)
         elif self._restarts:
             iter(self.value)
         assert self.iterator is not None
         return self.iterator
 
     def take_on(self, iterator: Any) -> None:
-        followed, key = self._followed, id(iterator)
-        self.held, self.iterator = iterator, _Weak(iterator, lambda _: followed.pop(key, None))
-        followed[key] = self
+        key = id(iterator)
+
+        def forget(reference: object) -> None:
+            entry = self._followed.pop(key, None)
+            # After a second try to fast-forward, the entry has another iterator.
+            if entry and entry.iterator and entry.iterator.get is reference:
+                entry.close()
+
+        self.iterator = _Weak(iterator, forget)
+        self.held, self._followed[key] = iterator, self
+
+    def finish(self) -> None:
+        """Notes that the iterator is exhausted. Like Python's iterators, it then releases a source without loaders."""
+        self.is_exhausted = True
+        if self.source is not None and self.items.position().passes is None:
+            self._source = tuple
+
+    def close(self) -> None:
+        """Releases the source and the iterator. This entry is in a reference cycle, and so is freed much later."""
+        self._source, self.iterator = lambda: None, None
+        self.items.close()
 
     @property
     def can_begin_again(self) -> bool:
@@ -90,28 +120,43 @@ class _Followed:
         return self.iterator and self.iterator.get()
 
 
+def _loader_or_copy(loader: weakref.ref[Any], kind: type, attributes: dict[str, Any]) -> Any:
+    """Returns a DataLoader, or an equal one if the script has dropped it and kept only its iterator."""
+    if (found := loader()) is None:
+        vars(found := object.__new__(kind)).update(attributes)
+    return found
+
+
 class ScriptIterators:
     """Tracks the iterators that the script uses in this process. Implements ``Iterators`` for ``Variables``."""
 
     def __init__(self) -> None:
         self._followed: dict[int, _Followed] = {}
+        self._of_containers: set[int] = set()
+        """The ids of the iterators that ``iter`` has made of `CONTAINERS`. Some may have been freed since."""
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
         first, *others = arguments
         followed = self._followed.get(id(first))
+        if followed is None and id(first) in self._of_containers and type(first) in ITERATORS:
+            return function(*arguments)
         # What an iterable does to give a batch is a part of that iterable's position.
         if taking_passes() is not None or type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
+        if function is builtins.iter and not others and type(first) in CONTAINERS:
+            self._of_containers.add(id(iterator := iter(first)))
+            return iterator
         if function is builtins.iter and not others and restarts_at_iter(first):
             self._follow(first, restarts=True).items.iterator()
             return first
         if function is builtins.iter and not others and not isinstance(first, Iterator):
+            self._drop_unused()
             made = _Followed(first, self._followed)
             made.items.iterator()
             iterator, made.held = made.held, None
             if kind_of(iterator) is not Kind.ITERATOR:
-                del self._followed[id(iterator)]
+                self._followed.pop(id(iterator)).close()
             return iterator
         if (
             function is not builtins.next
@@ -127,7 +172,7 @@ class ScriptIterators:
                 return next(followed.items)
             item = next(first)
         except StopIteration:
-            followed.is_exhausted = True
+            followed.finish()
             if others:
                 return others[0]
             raise
@@ -146,22 +191,30 @@ class ScriptIterators:
         return len(self._followed) < MOST_ITERATORS
 
     def _drop_unused(self) -> None:
-        """Stops tracking unreferenced iterators that don't support weak references, such as list iterators."""
+        """Stops tracking unreferenced iterators that don't support weak references, such as ``enumerate``."""
         for key, followed in list(self._followed.items()):
+            is_held = followed.iterator and not isinstance(followed.iterator.get, weakref.ref)
             # The closure and the argument refer to it too.
-            if sys.getrefcount(followed.value) <= 2 and not isinstance(followed.iterator.get, weakref.ref):  # type: ignore[union-attr]
-                del self._followed[key]
+            if is_held and sys.getrefcount(followed.value) <= 2:
+                self._followed.pop(key).close()
 
-    def positions(self) -> dict[int, tuple[Any, Any]]:
-        """Returns the source and the position of each tracked iterator, by id. See ``Iterators``."""
+    def ids(self) -> set[int]:
+        """Returns the ids of the iterators that may have a position. See ``Iterators``."""
         self._drop_unused()
-        return {key: (each.source, tuple(each.position())) for key, each in list(self._followed.items())}
+        return self._followed.keys() | self._of_containers
+
+    def position_of(self, iterator: Any) -> tuple[Any, Any] | None:
+        """Returns the source and the position of a tracked iterator. See ``Iterators``."""
+        if followed := self._followed.get(id(iterator)):
+            return followed.source, tuple(followed.position())
+        found = source_and_position(iterator) if id(iterator) in self._of_containers else None
+        return found and (found[0], tuple(found[1]))
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """Returns an iterator fast-forwarded to ``position``, or ``MISSING`` if there is none. See ``Iterators``."""
         followed, saved = self._followed.get(id(present)), Position(*position)
         if source is MISSING or source is None:
-            source = followed.source if followed else None
+            source = (self.position_of(present) or [None])[0]
         if source is not None:
             followed = _Followed(source, self._followed)
         elif present is MISSING or not isinstance(present, Iterator):
@@ -173,4 +226,7 @@ class ScriptIterators:
         followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()
         iterator, followed.held = followed.value, None
+        if type(source) in CONTAINERS:
+            self._followed.pop(id(iterator)).close()
+            self._of_containers.add(id(iterator))
         return iterator

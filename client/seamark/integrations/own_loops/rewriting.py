@@ -61,16 +61,17 @@ class Site(NamedTuple):
 
 
 def rewritten(
-    source: bytes | str, path: str, module: str, *, is_installed: bool = False
+    source: bytes | str | ast.Module, path: str, module: str, *, is_installed: bool = False
 ) -> tuple[CodeType | None, list[Site]]:
-    """Returns the instrumented code of a valid source file and its loop sites.
+    """Returns the instrumented code of a valid source file or syntax tree, and its loop sites.
 
     The code is None if the file needs no change.
     """
     with warnings.catch_warnings():
         # Python has shown them already.
         warnings.simplefilter("ignore")
-        tree, rewriter = ast.parse(source, path), _Rewriter(path, module, is_installed)
+        tree = source if isinstance(source, ast.Module) else ast.parse(source, path)
+        rewriter = _Rewriter(path, module, is_installed)
         rewriter.visit(tree)
         if not (rewriter.sites if is_installed else rewriter.has_changed):
             return None, []
