@@ -203,9 +203,12 @@ def unused_states(own: str, record: RunRecord) -> Iterator[str]:
 
 
 def _events_in(path: str, *, tolerates: bool) -> list[Event]:
-    with contextlib.suppress(DamagedRecord) if tolerates else contextlib.nullcontext():
+    try:
         return read_events(path)
-    return []
+    except DamagedRecord:
+        if tolerates:
+            return []
+        raise
 
 
 def _has_fixed_output(events: list[Event]) -> bool:
