@@ -29,7 +29,7 @@ from seamark._engine.pacing import LONG_STEP, NEVER
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._resume.duties import Duties, Duty
 from seamark._resume.pending_state import PendingState
-from seamark._resume.phases import STEPPING, Effect, Event, Phase, transition
+from seamark._resume.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
 from seamark._state.loaders.batches import Batches
 from seamark._state.schema import Metadata, metadata
 from seamark._state.tracked_state import TrackedState
@@ -93,7 +93,7 @@ class Lifecycle:
         self, run: TrainingRun, on_give_up: Callable[[str], None] | None = None, *, may_be_uneven: bool = False
     ) -> None:
         self.run, self._on_give_up, self._may_be_uneven = run, on_give_up, may_be_uneven
-        self.phase, self.wake_at = Phase.SETUP, 0
+        self.phase, self.wake_at = LoopPhase.SETUP, 0
         self.pending: PendingState | None = None
         self._watching = contextlib.ExitStack()
         self._loaders: Sequence[Batches[Any]] = ()
@@ -148,11 +148,11 @@ class Lifecycle:
                 self.pending = PendingState(found, state, run)
                 if run.continues_earlier_run:
                     record.name_earlier_run()
-                self._report(Event.STATE_FOUND)
+                self._report(LoopEvent.STATE_FOUND)
 
     def loop_entered(self) -> None:
         """Reports that the outermost loop begins."""
-        self._report(Event.LOOP_ENTERED)
+        self._report(LoopEvent.LOOP_ENTERED)
 
     def inner_loop_entered(self) -> None:
         """Reports that a loop begins inside the outermost one."""
@@ -169,7 +169,7 @@ class Lifecycle:
         ``loaders`` are the loaders of ``Tracked.data``.
         """
         self._loaders = loaders
-        self._report(Event.POSITION_REACHED)
+        self._report(LoopEvent.POSITION_REACHED)
 
     def _load_state(self) -> None:
         assert self.pending is not None
@@ -223,12 +223,12 @@ class Lifecycle:
     @timed
     def _run_duties(self, seconds: float) -> None:
         if has_failed():
-            self._report(Event.HOOK_FAILED)
+            self._report(LoopEvent.HOOK_FAILED)
         if not self.is_stepping:
             return
         step = self.run.step
         if step > max(self.run.first_step, self.run.snapshots.failed_step):
-            self._report(Event.CAUGHT_UP)
+            self._report(LoopEvent.CAUGHT_UP)
         with self.collectives():
             self.wake_at = NEVER
             following = self._duties.run(step, seconds)
@@ -268,7 +268,7 @@ class Lifecycle:
 
     def loop_left(self) -> None:
         """Reports that the script has left the outermost loop, in whatever way. Another loop may follow."""
-        self._report(Event.LOOP_LEFT)
+        self._report(LoopEvent.LOOP_LEFT)
 
     def give_up(self, reason: str) -> None:
         """Lets training continue without Seamark. ``reason`` is shown to the user, unless it is empty.
@@ -277,18 +277,18 @@ class Lifecycle:
             RestartAbort: a saved state has not been loaded yet, so training would start again and overwrite it.
         """
         assert self._on_give_up is not None
-        self._report(Event.GAVE_UP)
-        if self.phase is Phase.REFUSED:
+        self._report(LoopEvent.GAVE_UP)
+        if self.phase is LoopPhase.REFUSED:
             with explained():
                 raise RestartAbort(f"the run in {self._record.directory} can't resume, because {reason}")
-        if self.phase is Phase.UNPROTECTED:
+        if self.phase is LoopPhase.UNPROTECTED:
             self._on_give_up(reason)
 
     def close(self, *, is_exiting: bool = False) -> None:
         """Stops tracking and releases the script's objects. It does not wait for other ranks."""
         if is_exiting:
-            self._report(Event.EXIT_RAISED)
-        self._report(Event.CLOSED)
+            self._report(LoopEvent.EXIT_RAISED)
+        self._report(LoopEvent.CLOSED)
 
     @contextlib.contextmanager
     def collectives(self, *passing: type[Exception]) -> Iterator[None]:
@@ -304,7 +304,7 @@ class Lifecycle:
             with explained():
                 yield
             return
-        if self.phase is Phase.SEEKING:
+        if self.phase is LoopPhase.SEEKING:
             passing = (Exception,)
         try:
             with contained(Unsupported, RuntimeError, *passing) as errors, explained():
@@ -321,7 +321,7 @@ class Lifecycle:
 
     # --- the transitions -----------------------------------------------------------------------------------
 
-    def _report(self, event: Event) -> None:
+    def _report(self, event: LoopEvent) -> None:
         self.phase, effects = transition(self.phase, event)
         self.wake_at = 0
         for effect in effects:

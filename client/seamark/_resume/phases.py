@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Phase(Enum):
+class LoopPhase(Enum):
     """Where a training loop is in its lifecycle."""
 
     SETUP = auto()
@@ -29,7 +29,7 @@ class Phase(Enum):
     """The adapter has closed the lifecycle, and Seamark no longer refers to the script's objects."""
 
 
-class Event(Enum):
+class LoopEvent(Enum):
     """What an adapter, or the lifecycle itself, has observed."""
 
     STATE_FOUND = auto()
@@ -65,36 +65,37 @@ class Effect(Enum):
 class Transition(NamedTuple):
     """The next phase, and the effects to execute in order."""
 
-    phase: Phase
+    phase: LoopPhase
     effects: tuple[Effect, ...] = ()
 
 
-STEPPING = (Phase.REPLAYING, Phase.TRAINING, Phase.VOTING_ONLY)
+_PROTECTED = (LoopPhase.REPLAYING, LoopPhase.TRAINING)
+STEPPING = (*_PROTECTED, LoopPhase.VOTING_ONLY)
 """The phases in which steps are counted."""
 
 _LEAVE = (Effect.UNWATCH, Effect.RESTORE_SIGTERM)
 _CLOSE = (*_LEAVE, Effect.RELEASE_STATE)
 
-_ROWS: list[tuple[tuple[Phase, ...], Event, Phase | None, tuple[Effect, ...]]] = [
+_ROWS: list[tuple[tuple[LoopPhase, ...], LoopEvent, LoopPhase | None, tuple[Effect, ...]]] = [
     # In these phases, this event leads to this phase (None: the same one), with these effects.
-    ((Phase.SETUP,), Event.STATE_FOUND, Phase.SEEKING, ()),
-    ((Phase.SETUP,), Event.LOOP_ENTERED, Phase.TRAINING, (Effect.WATCH,)),
-    ((Phase.SEEKING, *STEPPING), Event.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
-    ((Phase.SEEKING,), Event.POSITION_REACHED, Phase.REPLAYING, (Effect.LOAD_STATE,)),
-    ((Phase.REPLAYING,), Event.CAUGHT_UP, Phase.TRAINING, (Effect.STOP_COMPARING,)),
-    ((Phase.REPLAYING, Phase.TRAINING), Event.HOOK_FAILED, Phase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
-    ((Phase.SEEKING,), Event.GAVE_UP, Phase.REFUSED, ()),
-    ((Phase.SETUP,), Event.GAVE_UP, Phase.UNPROTECTED, (Effect.RELEASE_STATE,)),
-    (STEPPING, Event.GAVE_UP, Phase.UNPROTECTED, _CLOSE),
-    ((Phase.SEEKING, *STEPPING), Event.EXIT_RAISED, Phase.STOPPING, ()),
+    ((LoopPhase.SETUP,), LoopEvent.STATE_FOUND, LoopPhase.SEEKING, ()),
+    ((LoopPhase.SETUP,), LoopEvent.LOOP_ENTERED, LoopPhase.TRAINING, (Effect.WATCH,)),
+    ((LoopPhase.SEEKING, *STEPPING), LoopEvent.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
+    ((LoopPhase.SEEKING,), LoopEvent.POSITION_REACHED, LoopPhase.REPLAYING, (Effect.LOAD_STATE,)),
+    ((LoopPhase.REPLAYING,), LoopEvent.CAUGHT_UP, LoopPhase.TRAINING, (Effect.STOP_COMPARING,)),
+    (_PROTECTED, LoopEvent.HOOK_FAILED, LoopPhase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
+    ((LoopPhase.SEEKING,), LoopEvent.GAVE_UP, LoopPhase.REFUSED, ()),
+    ((LoopPhase.SETUP,), LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, (Effect.RELEASE_STATE,)),
+    (STEPPING, LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, _CLOSE),
+    ((LoopPhase.SEEKING, *STEPPING), LoopEvent.EXIT_RAISED, LoopPhase.STOPPING, ()),
     # ``track`` skips the loops before the interrupted one.
-    ((Phase.SEEKING,), Event.LOOP_LEFT, None, _LEAVE),
-    (STEPPING, Event.LOOP_LEFT, Phase.SETUP, _LEAVE),
-    ((Phase.SEEKING, Phase.REFUSED, *STEPPING), Event.CLOSED, Phase.FINISHED, _CLOSE),
+    ((LoopPhase.SEEKING,), LoopEvent.LOOP_LEFT, None, _LEAVE),
+    (STEPPING, LoopEvent.LOOP_LEFT, LoopPhase.SETUP, _LEAVE),
+    ((LoopPhase.SEEKING, LoopPhase.REFUSED, *STEPPING), LoopEvent.CLOSED, LoopPhase.FINISHED, _CLOSE),
     # An exiting process must not get its SIGTERM a second time.
-    ((Phase.STOPPING,), Event.CLOSED, Phase.FINISHED, (Effect.UNWATCH, Effect.RELEASE_STATE)),
-    ((Phase.SETUP,), Event.CLOSED, Phase.FINISHED, (Effect.RELEASE_STATE,)),
-    ((Phase.UNPROTECTED,), Event.CLOSED, Phase.FINISHED, ()),
+    ((LoopPhase.STOPPING,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.UNWATCH, Effect.RELEASE_STATE)),
+    ((LoopPhase.SETUP,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.RELEASE_STATE,)),
+    ((LoopPhase.UNPROTECTED,), LoopEvent.CLOSED, LoopPhase.FINISHED, ()),
 ]
 TRANSITIONS = {
     (phase, event): Transition(following or phase, effects)
@@ -103,6 +104,6 @@ TRANSITIONS = {
 }
 
 
-def transition(phase: Phase, event: Event) -> Transition:
+def transition(phase: LoopPhase, event: LoopEvent) -> Transition:
     """Returns what ``event`` does in ``phase``. An event without a row in the table changes nothing."""
     return TRANSITIONS.get((phase, event), Transition(phase))

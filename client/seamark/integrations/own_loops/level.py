@@ -72,7 +72,7 @@ class Source:
 _OF_LOADERS = {"state_dict", "load_state_dict", "use_stateful_dataloader", "dataset", "batch_sampler", "batch_size"}
 
 
-class _Items(Epoch[Any]):
+class _LoopItems(Epoch[Any]):
     """The items of a loop, whose epoch begins with the evaluation of the loop's header."""
 
     @contextlib.contextmanager
@@ -106,7 +106,7 @@ class Level:
 
     def __init__(self, site: Site, number: int) -> None:
         self.site, self.number, self.source = site, number, Source()
-        self.items = _Items(self.source, 0, own_rank(), f"the loop at {site}")
+        self.items = _LoopItems(self.source, 0, own_rank(), f"the loop at {site}")
         self.number_in_parent = self.counted = 0
         self.start: Start | None = None
         self.trains = self.has_inner = self.has_older_variables = self.is_exhausted = False

@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
-from seamark._resume.phases import STEPPING, Effect, Event, Phase, transition
+from seamark._resume.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
 
 
-def follow(events, phase=Phase.SETUP):
+def follow(events, phase=LoopPhase.SETUP):
     effects = []
     for event in events.split() if isinstance(events, str) else events:
-        phase, new = transition(phase, Event[event] if isinstance(event, str) else event)
+        phase, new = transition(phase, LoopEvent[event] if isinstance(event, str) else event)
         effects += new
     return phase, effects
 
@@ -47,33 +47,33 @@ RESUME = "STATE_FOUND LOOP_ENTERED POSITION_REACHED"
 )
 def test_what_the_last_event_does(events, phase, last_effects):
     before, _, last = events.rpartition(" ")
-    assert follow(last, follow(before)[0]) == (Phase[phase], [Effect[name] for name in last_effects.split()])
+    assert follow(last, follow(before)[0]) == (LoopPhase[phase], [Effect[name] for name in last_effects.split()])
 
 
 def histories():
-    return itertools.chain.from_iterable(itertools.product(Event, repeat=length) for length in range(5))
+    return itertools.chain.from_iterable(itertools.product(LoopEvent, repeat=length) for length in range(5))
 
 
 def test_every_phase_is_reached():
-    assert {follow(events)[0] for events in histories()} == set(Phase)
+    assert {follow(events)[0] for events in histories()} == set(LoopPhase)
 
 
 def test_a_found_state_is_loaded_exactly_once_before_any_step():
     for events in histories():
-        phase, effects = follow(events, Phase.SEEKING)
-        if phase in (*STEPPING, Phase.UNPROTECTED) and Event.STATE_FOUND not in events:
+        phase, effects = follow(events, LoopPhase.SEEKING)
+        if phase in (*STEPPING, LoopPhase.UNPROTECTED) and LoopEvent.STATE_FOUND not in events:
             assert effects.count(Effect.LOAD_STATE) == 1, events
 
 
 def test_closing_releases_the_state_once_and_ends_the_hang_detection():
     for events in histories():
-        phase, effects = follow((*events, Event.CLOSED))
+        phase, effects = follow((*events, LoopEvent.CLOSED))
         watching = [effect for effect in effects if effect in (Effect.WATCH, Effect.UNWATCH)]
-        assert (phase, effects.count(Effect.RELEASE_STATE)) == (Phase.FINISHED, 1), events
+        assert (phase, effects.count(Effect.RELEASE_STATE)) == (LoopPhase.FINISHED, 1), events
         assert watching[-1:] != [Effect.WATCH], events
 
 
-@pytest.mark.parametrize("phase", [Phase.UNPROTECTED, Phase.STOPPING, Phase.REFUSED, Phase.FINISHED])
-@pytest.mark.parametrize("event", Event)
+@pytest.mark.parametrize("phase", [LoopPhase.UNPROTECTED, LoopPhase.STOPPING, LoopPhase.REFUSED, LoopPhase.FINISHED])
+@pytest.mark.parametrize("event", LoopEvent)
 def test_a_loop_that_has_lost_its_protection_never_gets_it_back(phase, event):
-    assert transition(phase, event).phase in (phase, Phase.FINISHED)
+    assert transition(phase, event).phase in (phase, LoopPhase.FINISHED)
