@@ -369,7 +369,7 @@ class TrainingRun:
         """Waits for the pending vote. Raises `UnevenLoop` if the loop ended on only some ranks."""
         self._last_vote()
 
-    def let_go_of_state(self) -> None:
+    def release_state(self) -> None:
         """Drops references to the state after the loop, so that the script can free its models.
 
         Only `postpone_newest_snapshot` may be called afterwards.

@@ -177,7 +177,7 @@ class Batches(Generic[Batch]):
         own = type(getattr(self._loader, "dataset", self._inner)).__name__
         return f"the loader of {next((found.dataset_name for found in self._passes), own)} in {self.call}"
 
-    # --- the way back --------------------------------------------------------------------------------------
+    # --- fast-forwarding -----------------------------------------------------------------------------------
 
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
         """Restores a position by the fastest method that reproduces the batches.
@@ -498,7 +498,7 @@ class Epoch(Batches[Batch]):
     __next__ = Batches._next_in_epoch
 
     def _next_in_epoch(self) -> Batch:
-        # Only the way back comes here.
+        # Only fast-forwarding calls this: __next__ is the method of the base class.
         self._last = [super()._next_in_epoch()]
         return self._last[0]
 

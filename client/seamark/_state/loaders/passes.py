@@ -247,7 +247,7 @@ class Pass:
             "orders": dict(self._orders),
         }
 
-    # --- the way back --------------------------------------------------------------------------------------
+    # --- fast-forwarding -----------------------------------------------------------------------------------
 
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
@@ -367,7 +367,7 @@ class Passes:
             else None
         )
 
-    # --- the way back --------------------------------------------------------------------------------------
+    # --- fast-forwarding -----------------------------------------------------------------------------------
 
     def go_back_to(self, saved: Saved | None, *, skips: bool) -> None:
         """Starts a replay in which passes begin as they did originally.

@@ -143,7 +143,7 @@ def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
         return
     claimed, known.is_stale = _claim(known), False
     if claimed and not begin and _has_workers(loader, claimed):
-        # The way back has brought them here. New ones would lack what else their data sets have changed.
+        # Fast-forwarding already started these workers. New ones would lack other changes in their datasets.
         return
     if begin or claimed or not is_new:
         data_loader.stop_workers(loader)

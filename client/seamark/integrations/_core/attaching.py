@@ -51,7 +51,7 @@ def with_limits(name: str, untested: Mapping[str, object]) -> str:
     return f"{name}; it is not tested with {limits}" if limits else name
 
 
-def release_in(version: str) -> tuple[int, ...]:
+def major_minor(version: str) -> tuple[int, ...]:
     """The first two numbers of a framework's version."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from seamark._base.patching import patch
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
-from seamark.integrations._core.attaching import Unsupported, missing_name, refuse, release_in
+from seamark.integrations._core.attaching import Unsupported, major_minor, missing_name, refuse
 from seamark.integrations._core.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
@@ -102,7 +102,7 @@ def state_of(
 def why_not(engine: Any) -> str:
     """Why this engine can't have snapshots; empty if it can."""
     zero, kind = engine.optimizer, type(engine.optimizer).__name__
-    if release_in(_version()) < OLDEST:
+    if major_minor(_version()) < OLDEST:
         return f"it needs DeepSpeed {OLDEST[0]}.{OLDEST[1]} or newer, and this is {_version()}"
     if engine.zero_optimization_stage() and kind not in NAMES:
         return f"Seamark can't save the state of DeepSpeed's {kind}"
@@ -144,7 +144,7 @@ def untested(engine: Any) -> dict[str, bool]:
     zero, inner = engine.config.get("zero_optimization", {}), type(engine.basic_optimizer)
     is_quantized = any(value for key, value in zero.items() if key.startswith("zero_quantized"))
     return {
-        "this version of DeepSpeed": release_in(_version()) > NEWEST,
+        "this version of DeepSpeed": major_minor(_version()) > NEWEST,
         f"DeepSpeed's {inner.__name__}": inner.__module__.startswith("deepspeed.") and not _is_cpu_adam(inner),
         "ZeRO++": is_quantized or zero.get("zero_hpz_partition_size", 1) > 1,
         "DeepSpeed's experts or tensor parallelism": engine.has_moe_layers or engine.mpu is not None,

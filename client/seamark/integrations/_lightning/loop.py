@@ -366,7 +366,7 @@ def restore_metrics(trainer: Any, saved: Mapping[str, Any]) -> None:
     saved = _on(device, saved)
     modules = dict(_torchmetrics(trainer))
     results = trainer.fit_loop.epoch_loop._results
-    # It may have those of an earlier training of this trainer.
+    # Drop the metrics left by an earlier fit().
     results.clear()
     for entry in saved["sums"]:
         options = entry["options"]

@@ -30,7 +30,7 @@ from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attaching import Unsupported, attaching, refuse, release_in, with_limits
+from seamark.integrations._core.attaching import Unsupported, attaching, major_minor, refuse, with_limits
 from seamark.integrations._core.attributes import SCALARS, Holder
 from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._lightning import loop as inside
@@ -106,7 +106,7 @@ def _directory_of_command() -> str:
 def why_not(trainer: Any) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
     strategy, version = trainer.strategy, inside.package_of(trainer).__version__
-    if (missing := inside.missing_name(trainer)) or release_in(version) < OLDEST:
+    if (missing := inside.missing_name(trainer)) or major_minor(version) < OLDEST:
         wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
         return f"it needs Lightning {wanted}, and this is {version}{missing and f', which has no {missing}'}"
     ranks = max(world_size(), int(os.environ.get("WORLD_SIZE", "1")))
@@ -455,7 +455,7 @@ class AsWithoutSeamark(FitLoop):
         trainer, version = self._trainer, inside.package_of(self._trainer).__version__
         strategy = type(trainer.strategy).__name__
         untested = {
-            "this version": release_in(version) > NEWEST,
+            "this version": major_minor(version) > NEWEST,
             "this strategy": strategy not in STRATEGIES,
             "this precision plugin": type(trainer.precision_plugin).__name__ not in PRECISIONS,
             "AsyncCheckpointIO, whose newest file a fault may lose": inside.saves_in_background(trainer),

@@ -27,7 +27,7 @@ from seamark._base.urls import is_url
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations._core.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
+from seamark.integrations._core.attaching import Unsupported, attaching, major_minor, missing_name, refuse, with_limits
 from seamark.integrations._core.attributes import Holder
 from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._deepspeed import deepspeed_engine
@@ -126,7 +126,11 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
 
 
 def _missing_name() -> str:
-    methods = (*NEEDED, *SUMS, *(BEGAN_AT + NEEDED_IN_NEWEST if release_in(transformers.__version__) >= NEWEST else ()))
+    methods = (
+        *NEEDED,
+        *SUMS,
+        *(BEGAN_AT + NEEDED_IN_NEWEST if major_minor(transformers.__version__) >= NEWEST else ()),
+    )
     module = transformers.trainer
     if missing := missing_name(module, [*(f"Trainer.{name}" for name in methods), *FUNCTIONS]):
         return missing
@@ -399,7 +403,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             "PEFT": hasattr(trainer.model, "peft_config"),
         }
         untested = {
-            "this version": not OLDEST <= release_in(transformers.__version__) <= NEWEST,
+            "this version": not OLDEST <= major_minor(transformers.__version__) <= NEWEST,
             "quantized weights": getattr(trainer.model, "is_quantized", False),
             "tensor or context parallelism": getattr(trainer.accelerator, "parallelism_config", None) is not None,
             "training on generated text": hasattr(trainer, "generation_config"),

@@ -51,12 +51,12 @@ from seamark.integrations.own_loops.start import Start
 from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.run import RUN
 
-FAST_TURNS, FAST_SECONDS = 1_000, 0.005
-"""A loop that runs ``FAST_TURNS`` iterations in ``FAST_SECONDS`` is assumed not to use torch, and runs untracked."""
-MOST_TRAININGS = 32
-MOST_ENDED = 16
+FAST_ITERATIONS, FAST_SECONDS = 1_000, 0.005
+"""A loop that runs ``FAST_ITERATIONS`` times in ``FAST_SECONDS`` is assumed not to use torch, and runs untracked."""
+MAX_TRAINING_LOOPS = 32
+MAX_FINISHED_INNER_LOOPS = 16
 """The number of finished inner training loops after which an iteration gets no further snapshots."""
-UNNOTICED_UPDATES = 3
+MAX_UPDATES_OUTSIDE_LOOPS = 3
 """The number of updates allowed outside a training loop without a warning, as for warm-up or loading a checkpoint."""
 
 _END: Any = object()
@@ -91,17 +91,17 @@ class Tracker:
         self._executions = Counter[str]()
         """For each loop site, the number of executions outside training."""
         self._reached: set[tuple[str, int]] = set()
-        self._given_up: Level | None = None
+        self._unprotected_loop: Level | None = None
         self._has_updated = self._has_voted = self._has_told_of_no_loop = False
-        self._unnoticed = self._updates_alone = 0
-        self._unsaid = ""
+        self._updates_outside_loops = self._updates_alone = 0
+        self._deferred_warning = ""
         """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
         self._backward = unseen_updates.BackwardWatch()
         self._around_backward = weakref.WeakSet[Level]()
         """The loops that were running when the ``BackwardWatch`` last checked the weights."""
         self._trained_packages: set[str] = set()
 
-    # --- the begin of a loop -------------------------------------------------------------------------------
+    # --- the start of a loop -------------------------------------------------------------------------------
 
     def enter(self, site: Site, frame: FrameType) -> bool:
         """Returns whether the loop that ``frame`` is about to begin may train. If so, call `resume` next."""
@@ -125,16 +125,16 @@ class Tracker:
             return None
         self._entered.pop().source.evaluate = evaluate
         parts: list[Iterable[Any]] = []
-        return _chained(self._turns(level, parts, is_resumed=True), parts)
+        return _chained(self._iterate(level, parts, is_resumed=True), parts)
 
     def before_header(self) -> Callable[[Any], Iterable[Any]]:
         """Starts the entered loop. Returns the function that makes the statement's iterable of the header's value.
 
-        If the header raises an exception, Python drops that function. This closes ``turns``, which leaves the loop.
+        If the header raises an exception, Python drops that function. That closes the generator, and leaves the loop.
         """
         level = self._entered.pop()
         parts: list[Iterable[Any]] = []
-        next(turns := self._turns(level, parts, is_resumed=False))
+        next(iterations := self._iterate(level, parts, is_resumed=False))
 
         def after_header(value: Any) -> Iterable[Any]:
             level.source.evaluate = lambda: value
@@ -142,16 +142,16 @@ class Tracker:
                 # In a generator, a StopIteration from __iter__ would change its meaning.
                 level.items.iterator()
             except BaseException:
-                turns.close()
+                iterations.close()
                 raise
-            next(turns)
-            return _chained(turns, parts)
+            next(iterations)
+            return _chained(iterations, parts)
 
         return after_header
 
     def _outer_level(self, site: Site, frame: FrameType) -> Level | None:
         has_group = dist.is_initialized() or os.environ.get("WORLD_SIZE", "1") == "1"
-        if self._given_up or taking_passes() or not has_group or self._is_left_to_others():
+        if self._unprotected_loop or taking_passes() or not has_group or self._has_other_adapter():
             return None
         is_candidate = site.speaks_of_training or len(self._optimizers) > 0
         if not is_candidate and not self.levels:
@@ -176,7 +176,7 @@ class Tracker:
     def _inner_level(self, site: Site) -> Level | None:
         cursor, lifecycle = self._cursor, self._lifecycle
         assert cursor is not None
-        if taking_passes() or len(self.levels[-1].ended) >= MOST_ENDED:
+        if taking_passes() or len(self.levels[-1].ended) >= MAX_FINISHED_INNER_LOOPS:
             return None
         level = Level(site, 0)
         level.number = self._count_in_parent(level)
@@ -215,14 +215,14 @@ class Tracker:
             TRAINING_PACKAGES.symmetric_difference_update(packages ^ TRAINING_PACKAGES)
             kinds.sort_again()
 
-    def _is_left_to_others(self) -> bool:
+    def _has_other_adapter(self) -> bool:
         return (
             found_trainings.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not RUN.trainings)
         )
 
-    # --- the turns -----------------------------------------------------------------------------------------
+    # --- the iterations ------------------------------------------------------------------------------------
 
-    def _turns(self, level: Level, following: list[Iterable[Any]], *, is_resumed: bool) -> Generator[Any, None, None]:
+    def _iterate(self, level: Level, following: list[Iterable[Any]], *, is_resumed: bool) -> Generator[Any, None, None]:
         """Yields the loop's items. Unless it ``is_resumed``, it first pauses before and after the loop's header."""
         self.levels.append(level)
         try:
@@ -242,7 +242,7 @@ class Tracker:
                 return
             while True:
                 if not level.trains and level.items.taken and not level.items.has_data_loader:
-                    is_over = yield from self._quick_turns(level, following)
+                    is_over = yield from self._count_iterations(level, following)
                     if is_over:
                         return
                 item.append(next(level.items, _END))
@@ -252,14 +252,14 @@ class Tracker:
                     level.note_first_item(item[0])
                 elif level.items.taken in unseen_updates.TURNS:
                     self._look_for_unseen_updates(level)
-                self._at_top(level)
+                self._before_iteration(level)
                 yield item.pop()
             level.is_exhausted = True
-            self._at_end(level)
+            self._after_last_iteration(level)
         finally:
             self._leave(level)
 
-    def _quick_turns(self, level: Level, following: list[Iterable[Any]]) -> Generator[Any, None, bool]:
+    def _count_iterations(self, level: Level, following: list[Iterable[Any]]) -> Generator[Any, None, bool]:
         """Yields and counts items without tracking them, until the loop trains.
 
         Returns True if the loop needs no further tracking.
@@ -275,17 +275,17 @@ class Tracker:
             yield item.pop(0)
             if level.trains:
                 return False
-            if level.counted == FAST_TURNS and time.monotonic() - began < FAST_SECONDS:
+            if level.counted == FAST_ITERATIONS and time.monotonic() - began < FAST_SECONDS:
                 following.append(_Taking(items))
                 break
         return True
 
     def _look_for_unseen_updates(self, level: Level) -> None:
-        if self._cursor is None and not self._given_up and not self._is_left_to_others():
+        if self._cursor is None and not self._unprotected_loop and not self._has_other_adapter():
             with contained():
                 unseen_updates.examine(level.site, self._optimizers, level.weights)
 
-    def _at_top(self, level: Level) -> None:
+    def _before_iteration(self, level: Level) -> None:
         """Reports the boundary between two steps, if an update has followed the last one."""
         if level.saved:
             _refuse(missed_inner_loop(level))
@@ -313,7 +313,7 @@ class Tracker:
             if not level.has_older_variables:
                 level.variables = cursor.small_variables(looks=not has_snapshot)
 
-    def _at_end(self, level: Level) -> None:
+    def _after_last_iteration(self, level: Level) -> None:
         if level.saved:
             _refuse(missed_inner_loop(level))
         cursor, lifecycle = self._cursor, self._lifecycle
@@ -337,7 +337,7 @@ class Tracker:
         del self.levels[self.levels.index(level) :]
         cursor, name = self._cursor, level.site.name
         is_seeking = self._lifecycle is not None and self._lifecycle.pending is not None
-        self._given_up = None if level is self._given_up else self._given_up
+        self._unprotected_loop = None if level is self._unprotected_loop else self._unprotected_loop
         self._backward_hook.is_enabled = True
         if not level.trains and len(level.stepped) > 1:
             self._discovery.note_part_of_step(name)
@@ -345,7 +345,7 @@ class Tracker:
             self._discovery.note_no_update(name)
         elif cursor and level is cursor.outermost:
             self._last_run = self._lifecycle.run if self._lifecycle else self._last_run
-            self._backward, self._unnoticed = unseen_updates.BackwardWatch(), 0
+            self._backward, self._updates_outside_loops = unseen_updates.BackwardWatch(), 0
             self._close()
         elif cursor and not is_seeking and self.levels:
             has_break = not level.is_exhausted and ": while" not in name
@@ -383,15 +383,15 @@ class Tracker:
             self._lifecycle.update_begins(optimizer)
 
     def _examine_update(self, optimizer: Any, *, has_closure: bool) -> None:
-        if self._given_up or self._is_left_to_others():
+        if self._unprotected_loop or self._has_other_adapter():
             if not RUN.trainings:
                 RUN.leave_unprotected()
-            if found_trainings.has_found_trainer() and not self._unsaid and not self._cursor:
+            if found_trainings.has_found_trainer() and not self._deferred_warning and not self._cursor:
                 UPDATES.forget(self.on_optimizer_step)
             # With a closure, the step's collectives come after this hook.
-            self._updates_alone += bool(self._unsaid)
-            if (reason := self._unsaid) and self._updates_alone > has_closure:
-                self._unsaid = ""
+            self._updates_alone += bool(self._deferred_warning)
+            if (reason := self._deferred_warning) and self._updates_alone > has_closure:
+                self._deferred_warning = ""
                 found_trainings.leave_alone(reason, is_trainer=False)
             return
         if gpu.is_capturing():
@@ -410,7 +410,7 @@ class Tracker:
         """Finds and counts the steps of a loop without an optimizer of torch, or warns that they are not protected."""
         if self._cursor:
             self._backward_hook.is_enabled = self._cursor.by_hand is not None
-        elif self._given_up or self._is_left_to_others() or self._backward.changes > UNNOTICED_UPDATES:
+        elif self._unprotected_loop or self._has_other_adapter() or self._backward.changes > MAX_UPDATES_OUTSIDE_LOOPS:
             self._backward_hook.is_enabled = False
         if not self._backward_hook.is_enabled or gpu.is_capturing():
             return
@@ -428,7 +428,7 @@ class Tracker:
         self._around_backward = weakref.WeakSet(self.levels if is_in_script else ())
         if weights and around and not self._optimizers:
             self._note_update(unseen_updates.HandUpdates(around[-1].site.name, weights), around)
-        elif self._backward.changes > UNNOTICED_UPDATES:
+        elif self._backward.changes > MAX_UPDATES_OUTSIDE_LOOPS:
             self._tell_that_no_loop_is_found()
 
     def _note_update(self, optimizer: Any, levels: list[Level]) -> None:
@@ -455,25 +455,25 @@ class Tracker:
         owner = next((level for level in levels if level.start and level.start.has_weights_of(optimizer)), None)
         if owner is None:
             self._discovery.note_training(self._cold_sites_around())
-            self._unnoticed += 1
-            if self._unnoticed > UNNOTICED_UPDATES:
+            self._updates_outside_loops += 1
+            if self._updates_outside_loops > MAX_UPDATES_OUTSIDE_LOOPS:
                 self._tell_that_no_loop_is_found()
             return
         try:
-            if len(RUN.trainings) >= MOST_TRAININGS:
+            if len(RUN.trainings) >= MAX_TRAINING_LOOPS:
                 raise Unsupported(
-                    f"the script has reached the limit of {MOST_TRAININGS} training loops, each of which a restart "
+                    f"the script has reached the limit of {MAX_TRAINING_LOOPS} training loops, each of which a restart "
                     "has to pass through"
                 )
             cursor = Cursor(self.levels, owner, optimizer, self.iterators)
             self._cursor, self._meeting = cursor, Meeting(f"{owner.site.name}/{owner.number}")
             RUN.begin_training(is_custom_loop=True)
         except Exception as error:
-            self._given_up = owner
+            self._unprotected_loop = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
 
     def _tell_that_no_loop_is_found(self) -> None:
-        if not self._has_told_of_no_loop and not self._unsaid:
+        if not self._has_told_of_no_loop and not self._deferred_warning:
             self._has_told_of_no_loop = True
             found_trainings.tell_of_updates(*unseen_updates.place_of_update(has_optimizer=bool(self._optimizers)))
 
@@ -488,7 +488,7 @@ class Tracker:
         """Starts protecting a loop without a saved state. Returns None if it has to run unprotected."""
         # A script may train a probe on rank 0 alone, in which case Seamark must not run collectives.
         if self._meeting and not self._meeting.attend():
-            self._unsaid = f"not all ranks train in the loop at {cursor.outermost.site}"
+            self._deferred_warning = f"not all ranks train in the loop at {cursor.outermost.site}"
             self._give_up("")
             return None
         if (earlier := RUN.saved_loops) and earlier[-1] not in self._reached:
@@ -544,7 +544,7 @@ class Tracker:
 
     def _give_up(self, reason: str) -> None:
         assert self._cursor is not None
-        self._given_up = self._cursor.outermost
+        self._unprotected_loop = self._cursor.outermost
         for level in self.levels:
             level.trains = False
         self._close()
@@ -562,7 +562,7 @@ class Tracker:
             RUN.end_training()
             if lifecycle:
                 lifecycle.close()
-                lifecycle.run.let_go_of_state()
+                lifecycle.run.release_state()
             cursor.close()
 
 
@@ -581,9 +581,9 @@ class _Taking:
         return self._iterator
 
 
-def _chained(turns: Iterator[Any], parts: list[Iterable[Any]]) -> Iterable[Any]:
-    """Returns an iterator over ``turns``, and then over what that adds to the empty list ``parts``."""
-    parts.append(turns)
+def _chained(iterations: Iterator[Any], parts: list[Iterable[Any]]) -> Iterable[Any]:
+    """Returns an iterator over ``iterations``, and then over what that adds to the empty list ``parts``."""
+    parts.append(iterations)
     # The list lets go of the generator when the statement lets go of this chain, as at a break.
     return itertools.chain.from_iterable(_taken_from(parts))
 
