@@ -30,7 +30,7 @@ def test_faults_change_no_step_and_no_log(home: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.proof
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", size([], ["zero0 fp16", "zero3 fp16"]))
+@pytest.mark.parametrize("kind", size([], ["zero2 fp16", "zero3 fp16"]))
 def test_failures_change_nothing_in_a_custom_loop_with_skipped_steps(home: Path, kind: str) -> None:
     *_, (*_, skipped), _ = check_failures(home, kind, "numpy,torch,torch._dynamo")[0]["history"]
     assert skipped > 2
