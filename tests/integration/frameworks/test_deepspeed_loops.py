@@ -35,7 +35,7 @@ def test_another_number_of_ranks_is_refused(tmp_path: Path) -> None:
     options = ("--preload", PRELOAD, "--checkpoint-dir", str(tmp_path / "snapshots"))
     train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], *options, code=143)
     terminal = train_with_faults(tmp_path, "term:8", [SCRIPT, "zero2"], *options, ranks=1, code=3)
-    assert "DeepSpeed's number of ranks was 2, and is 1 now" in terminal
+    assert "the saved state of 2 ranks can't be resharded for the current 1" in terminal
 
 
 def test_the_pipeline_engine_trains_as_without_the_flag_and_says_so(tmp_path: Path) -> None:
