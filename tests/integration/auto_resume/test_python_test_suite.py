@@ -26,8 +26,11 @@ MODULES = [
     # Imports and files.
     "runpy", "pkgutil", "copy", "glob", "tempfile", "fileinput", "csv",
 ]  # fmt: skip
-SEES_HOOKS = re.compile("recursion|_trace|tracing|sneaky_frame", re.IGNORECASE)
-"""Matches the tests that may differ, because tracers, callbacks and the recursion limit see the hooks' frames."""
+SEES_HOOKS = re.compile("recursion|_trace|tracing|sneaky_frame|os_fstat_raises", re.IGNORECASE)
+"""Matches the tests that may differ, because tracers, callbacks and the recursion limit see the hooks' frames.
+
+One test replaces ``os.fstat``, which the hook in ``open`` calls too.
+"""
 
 
 @pytest.fixture(scope="module")

@@ -14,12 +14,18 @@ from typing import Any
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Position
 
-CONTAINERS = frozenset({list, tuple, deque, dict, *(type(view) for view in ({}.keys(), {}.values(), {}.items()))})
-_SEQUENCE_ITERATORS = frozenset(type(iter(kind())) for kind in (list, tuple, deque))
+_EMPTY: tuple[Any, ...] = ([], (), deque(), {}, {}.keys(), {}.values(), {}.items())
+_ITER_METHODS = tuple(type(empty).__iter__ for empty in _EMPTY)
+_SEQUENCE_ITERATORS = frozenset(type(iter(empty)) for empty in _EMPTY[:3])
 _VIEWS: dict[type, Callable[[Any], Any]] = {
     type(iter(view({}))): view for view in (lambda mapping: mapping, dict.values, dict.items)
 }
 ITERATORS = _SEQUENCE_ITERATORS.union(_VIEWS)
+
+
+def is_container(thing: object) -> bool:
+    """Whether ``iter(thing)`` gives one of these iterators, also for a subclass that inherits ``__iter__``."""
+    return getattr(type(thing), "__iter__", None) in _ITER_METHODS
 
 
 def source_and_position(iterator: Any) -> tuple[Any, Position] | None:

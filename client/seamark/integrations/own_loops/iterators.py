@@ -5,9 +5,10 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
+import gc
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MappingView
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -16,11 +17,11 @@ from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.passes import Passes, taking_passes
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
-from seamark._state.variables.kinds import SCALARS, Kind, kind_of, restarts_at_iter
+from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of, restarts_at_iter
 from seamark._torch.data_loader import persistent_iterator
 from seamark._torch.group import own_rank
 from seamark._worker.steps import STEPS
-from seamark.integrations.own_loops.container_iterators import CONTAINERS, ITERATORS, source_and_position
+from seamark.integrations.own_loops.container_iterators import ITERATORS, is_container, source_and_position
 
 MOST_ITERATORS = 64
 """The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
@@ -82,6 +83,12 @@ class _Followed:
                 # Through its loader, this entry would keep the iterator and its workers alive for good.
                 settings = {name: None if value is iterator else value for name, value in vars(source).items()}
                 self._source = functools.partial(_loader_or_copy, weakref.ref(source), type(source), settings)
+            elif type(source).__weakrefoffset__ and any(each is source for each in gc.get_referents(iterator)):
+                # The iterator keeps its source alive until it is exhausted, and no longer.
+                self._source = weakref.ref(source, self._note_released_source)
+            elif isinstance(source, MappingView) and not type(source).__weakrefoffset__:
+                # The view of an OrderedDict would keep that alive, and no snapshot can contain it.
+                self._source = lambda: None
         elif self._restarts:
             iter(self.value)
         assert self.iterator is not None
@@ -99,11 +106,8 @@ class _Followed:
         self.iterator = _Weak(iterator, forget)
         self.held, self._followed[key] = iterator, self
 
-    def finish(self) -> None:
-        """Notes that the iterator is exhausted. Like Python's iterators, it then releases a source without loaders."""
-        self.is_exhausted = True
-        if self.source is not None and self.items.position().passes is None:
-            self._source = tuple
+    def _note_released_source(self, _: object) -> None:
+        self._source, self.is_exhausted = tuple, True
 
     def close(self) -> None:
         """Releases the source and the iterator. This entry is in a reference cycle, and so is freed much later."""
@@ -123,7 +127,8 @@ class _Followed:
 def _loader_or_copy(loader: weakref.ref[Any], kind: type, attributes: dict[str, Any]) -> Any:
     """Returns a DataLoader, or an equal one if the script has dropped it and kept only its iterator."""
     if (found := loader()) is None:
-        vars(found := object.__new__(kind)).update(attributes)
+        found = object.__new__(kind)
+        attributes_of(found).update(attributes)
     return found
 
 
@@ -133,7 +138,7 @@ class ScriptIterators:
     def __init__(self) -> None:
         self._followed: dict[int, _Followed] = {}
         self._of_containers: set[int] = set()
-        """The ids of the iterators that ``iter`` has made of `CONTAINERS`. Some may have been freed since."""
+        """The ids of the iterators that ``iter`` has made of built-in containers. Some may have been freed since."""
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
@@ -144,7 +149,7 @@ class ScriptIterators:
         # What an iterable does to give a batch is a part of that iterable's position.
         if taking_passes() is not None or type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
-        if function is builtins.iter and not others and type(first) in CONTAINERS:
+        if function is builtins.iter and not others and is_container(first):
             self._of_containers.add(id(iterator := iter(first)))
             return iterator
         if function is builtins.iter and not others and restarts_at_iter(first):
@@ -172,7 +177,7 @@ class ScriptIterators:
                 return next(followed.items)
             item = next(first)
         except StopIteration:
-            followed.finish()
+            followed.is_exhausted = True
             if others:
                 return others[0]
             raise
@@ -226,7 +231,7 @@ class ScriptIterators:
         followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()
         iterator, followed.held = followed.value, None
-        if type(source) in CONTAINERS:
+        if is_container(source):
             self._followed.pop(id(iterator)).close()
             self._of_containers.add(id(iterator))
         return iterator
