@@ -4,8 +4,8 @@
 #   scripts/provision.sh postgresql -- scripts/test.sh tests/unit/coordinator
 #   scripts/provision.sh all -- scripts/test.sh tests/integration/monitoring
 #
-# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs, or all.
-# g++, chromium and systemd are installed on the system, which needs root. The others are only unpacked into a
+# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs python-tests, or all.
+# g++, chromium, systemd and Python's tests are installed on the system, which needs root. The others are unpacked into a
 # temporary directory, because their packages would start servers. seaweedfs, with rclone, comes from conda-forge.
 set -euo pipefail
 
@@ -15,7 +15,7 @@ names=()
 while [[ ${1:---} != -- ]]; do
     case $1 in
         -h | --help) usage && exit ;;
-        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs) ;;
+        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs python-tests) ;;
         *) names+=("$1") ;;
     esac
     shift
@@ -43,6 +43,10 @@ for name in "${names[@]}"; do
         postgresql) has initdb || compgen -G "/usr/lib/postgresql/*/bin/initdb" >/dev/null || unpacked+=(postgresql) ;;
         prometheus | pgbouncer | bindfs) has "$name" || unpacked+=("$name") ;;
         seaweedfs) ;;
+        python-tests)
+            version=$(python3 -c 'import sys; print(*sys.version_info[:2], sep=".")')
+            python3 -c 'import test.test_grammar' 2>/dev/null || installed+=("libpython$version-testsuite")
+            ;;
         openssh) has sshd || unpacked+=(openssh-server) ;;
         slurm) has slurmd || unpacked+=(slurmd slurmctld slurm-client munge) ;;
         *) echo "provision.sh: unknown program $name; --help lists the names" >&2 && exit 64 ;;

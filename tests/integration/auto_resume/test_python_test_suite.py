@@ -26,18 +26,15 @@ MODULES = [
     # Imports and files.
     "runpy", "pkgutil", "copy", "glob", "tempfile", "fileinput", "csv",
 ]  # fmt: skip
-SEES_HOOKS = re.compile("recursion|_trace|tracing|sneaky_frame|os_fstat_raises", re.IGNORECASE)
-"""Matches the tests that may differ, because tracers, callbacks and the recursion limit see the hooks' frames.
-
-One test replaces ``os.fstat``, which the hook in ``open`` calls too.
-"""
+SEES_HOOKS = re.compile("recursion|_trace|tracing|sneaky_frame", re.IGNORECASE)
+"""Matches the tests that may differ, because tracers, callbacks and the recursion limit see the hooks' frames."""
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory) -> Path:
     """A directory with a copy of the ``test`` package. In its installed place, no loop would be rewritten."""
     if not (importlib.util.find_spec("test") and (found := importlib.util.find_spec("test.test_grammar"))):
-        pytest.skip("this Python has no test suite: on Debian, install the package libpython3.X-testsuite")
+        pytest.skip("this Python has no test suite: on Debian, use scripts/provision.sh python-tests")
     copy = tmp_path_factory.mktemp("suite")
     shutil.copytree(Path(found.origin).parent, copy / "test", ignore=shutil.ignore_patterns("__pycache__"))
     return copy

@@ -262,11 +262,12 @@ class FitLoop:
         if not self._is_on:
             advance(fetcher)
             return
-        trainer, self._step_at_fetch = self._trainer, None
+        trainer = self._trainer
         self._fetcher.original = fetcher
         advance(self._fetcher)
         is_manual = not trainer.lightning_module.automatic_optimization
-        if self._step_at_fetch is not None and (trainer.global_step != self._step_at_fetch or is_manual):
+        before, self._step_at_fetch = self._step_at_fetch, None
+        if before is not None and (trainer.global_step != before or is_manual):
             self._lifecycle.step_ended()
         else:
             self._lifecycle.run.call.ping()

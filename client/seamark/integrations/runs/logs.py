@@ -112,7 +112,11 @@ class Logs:
         """Starts tracking a file that the script has just opened and that may be a log."""
         is_known = path in self._truncated or path in self._appended
         has_room = is_known or len(self._truncated) + len(self._appended) < MOST_FILES
-        if not has_room or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        is_regular = False
+        # The script's call of open has succeeded, and must not fail here.
+        with contextlib.suppress(OSError):
+            is_regular = has_room and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+        if not is_regular:
             return
         self._open[path] = file
         self._new.update([path] * is_new)
