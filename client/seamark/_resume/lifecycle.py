@@ -25,7 +25,7 @@ from time import perf_counter
 from typing import Any
 
 from seamark._base.exceptions import RestartAbort
-from seamark._engine.pacing import LONG_STEP, NEVER
+from seamark._engine.pacing import LONG_STEP
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._resume.duties import Duties, Duty
 from seamark._resume.pending_state import PendingState
@@ -230,10 +230,11 @@ class Lifecycle:
         if step > max(self.run.first_step, self.run.snapshots.failed_step):
             self._report(LoopEvent.CAUGHT_UP)
         with self.collectives():
-            self.wake_at = NEVER
+            # If a duty raises an error that the script catches, the duties are still due.
+            self.wake_at = -1
             following = self._duties.run(step, seconds)
-            # A signal may have lowered it meanwhile.
-            self.wake_at = min(self.wake_at, following)
+            # Unless a signal or an internal error has woken them again meanwhile.
+            self.wake_at = following if self.wake_at < 0 else 0
 
     def _catch_up(self) -> None:
         """Tells the state about the end of the last step, which an idle step leaves until the state is needed."""
