@@ -30,6 +30,8 @@ only.
 """
 RESUMED = "resumed"
 """The name of the `Note` that tells a launcher process that its ranks have resumed, which ends its replay."""
+REMOVED_LATER = "removed after its loop"
+"""The name of the `Note` with a file that one training loop has written and a later one has removed."""
 CLOCK_SLACK = 2.0
 """The tolerance in seconds for coarse file system timestamps."""
 OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
@@ -58,6 +60,7 @@ class Outputs:
         self.has_training = bool(only(TrainingStarted, earlier))
         self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
+        self._removed_later = [note for note in only(Note, earlier) if note.name == REMOVED_LATER]
         self._states = [record.absolute(training.directory) for training in only(TrainingStarted, earlier)]
         self.stage, self.is_replaying, self.is_on = Stage(0), bool(earlier), True
         self.hidden_names, self.own_names = set[str](), set(map(os.path.basename, journal.first))
@@ -112,7 +115,7 @@ class Outputs:
                 f"{some(rewritten, ', ')}"
             )
 
-    def resume(self, sizes: Mapping[str, int]) -> None:
+    def resume(self, sizes: Mapping[str, int], snapshot_at: float = 0.0) -> None:
         """Ends the replay, and truncates the logs to ``sizes``, the saved ``Metadata.logs``.
 
         Call it when the latest training loop is restored.
@@ -125,7 +128,19 @@ class Outputs:
                 "external commands such as rm"
             )
         self.end_replay()
+        self._remove_again(snapshot_at)
         self.logs.resume(sizes)
+
+    def _remove_again(self, snapshot_at: float) -> None:
+        """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.
+
+        A restart repeats the end of each earlier loop. With rotating checkpoints, its last ones would otherwise stay.
+        """
+        for note in self._removed_later:
+            stage = self._written.get(path := self._record.absolute(note.value), self.stage)
+            if note.at < snapshot_at and stage < self.stage and not self.journal.is_changed_after(path, stage):
+                with contextlib.suppress(OSError):
+                    os.unlink(path)
 
     def start_over(self, *, is_protected: bool = True) -> None:
         """Ends the replay and resets the logs. Call it if the first training loop has no state or is unprotected."""
@@ -335,6 +350,10 @@ class Outputs:
             self._removed.update([path] * is_again)
             return is_again or (self.is_replaying and self.stage > 0 and path in self.journal.first)
         self.first_reads.before_change(path, is_in_place=False)
+        first = self.journal.first.get(path)
+        written = Stage(self._written.get(path, first.stage if first else self.stage))
+        if written.is_training and self.stage.is_training and written < self.stage:
+            self._record.add(Note(REMOVED_LATER, self._record.portable(path)))
         if len(self._removed) < MOST_PATHS and (self.stage.is_training or not os.path.isdir(path)):
             self._removed.add(path)
         is_noted = pattern in self._noted or pattern in self._removals or len(self._noted) > MOST_PATHS

@@ -219,7 +219,7 @@ class RecordedTraining(LoopRecord):
         if not RUN.pid or not self.is_last_saved:
             return
         if saved is not None:
-            RUN.outputs.resume(saved.get("logs", {}))
+            RUN.outputs.resume(saved.get("logs", {}), saved.get("taken_at", 0.0))
         else:
             RUN.outputs.start_over()
         if self._leads_host:

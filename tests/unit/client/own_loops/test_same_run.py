@@ -269,3 +269,30 @@ def test_a_failure_around_the_first_update_leaves_one_header_and_each_row_once(t
     write(script, top="with open('a.csv', 'a') as log: log.write('head\\n' * (log.tell() == 0) + f'{epoch}\\n')")
     assert [trial(tmp_path, script, kill_at=kill_at), trial(tmp_path, script)] == [KILLED, 0]
     assert read(tmp_path, "a.csv").split() == ["head", "0", "1", "2"]
+
+
+TWO_STAGES = """\
+import os, torch
+from parts import build, finish, update
+
+def train(epochs):
+    for epoch in epochs:
+        for step in range(2):
+            update(optimizer, model(torch.randn(4, 4)).square().mean())
+        torch.save(model[0].bias.tolist(), f"{epoch}.pt")
+        if epoch:
+            os.remove(f"{epoch - 1}.pt")
+
+model, optimizer = build()
+train(range(2))
+train(range(2, 5))
+finish(model, 0)
+"""
+
+
+@pytest.mark.parametrize("kill_at", [11, 19])
+def test_a_checkpoint_that_a_later_loop_has_rotated_out_does_not_come_back(trial, tmp_path, script, kill_at):
+    script.write_text(TWO_STAGES)
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    assert [trial(out := tmp_path / "out", script, kill_at=kill_at), trial(out, script)] == [KILLED, 0], read(out)
+    assert tree(out) == tree(plain)
