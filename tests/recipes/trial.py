@@ -23,7 +23,7 @@ from recipes.script import script_of, statements, with_calls
 PREEMPTED = 143
 APPENDED = ("csv", "jsonl", "tensorboard")
 DATES = re.compile(r"(?<![\d.])\d{19}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d")
-DURATIONS = re.compile(r"_runtime|_per_second")
+DURATIONS = re.compile(r"[_/]runtime|_per_second")
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
     r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
