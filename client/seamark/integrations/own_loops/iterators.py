@@ -18,7 +18,7 @@ from seamark._state.loaders.passes import Passes, taking_passes
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
 from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of, restarts_at_iter
-from seamark._torch.data_loader import persistent_iterator
+from seamark._torch.data_loader import is_endless, persistent_iterator
 from seamark._torch.group import own_rank
 from seamark._worker.steps import STEPS
 from seamark.integrations.own_loops.container_iterators import ITERATORS, is_container, source_and_position
@@ -72,9 +72,12 @@ class _Followed:
         """Returns the iterator's position.
 
         The item digests of an exhausted iterator are dropped, because it only has to reach its end again on resume.
+        So are those of an epoch of an endless loader, whose one pass is saved and restored separately.
         """
         found = self.items.position()
-        return found._replace(digests={}, passes=found.passes and (found.passes[0], {})) if self.is_exhausted else found
+        if self.is_exhausted or (issubclass(type(self.source), DataLoader) and is_endless(self.source)):
+            return found._replace(digests={}, passes=found.passes and (found.passes[0], {}))
+        return found
 
     def __iter__(self) -> Iterator[Any]:
         if (source := self.source) is not None:

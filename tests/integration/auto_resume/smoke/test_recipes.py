@@ -20,6 +20,7 @@ SMALL = [
     "parallelism=fsdp2 stages=in_a_loop optimizer=Adam log=reopened",
     "stages=in_a_loop scheduler=StepLR",
     "loop=next workers=persistent",
+    "loop=next data=endless",
     "parallelism=ddp output=dated checkpoints=resumed log=csv handler=flag failure=sigterm second_failure=kill",
     "split=unseeded failure=sigterm",
     "compile=yes evaluation=end scheduler=StepLR failure=no",
