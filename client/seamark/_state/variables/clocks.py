@@ -25,6 +25,9 @@ The value alone is not enough: soon after boot, the monotonic clock is as small 
 """
 MOST_READINGS = 64
 
+_restored: set[tuple[Any, float]] = set()
+"""The readings that an earlier training loop has restored, with their clocks. They are older than the process."""
+
 
 class ClockReadings:
     """The numbers in a baseline that may be readings of a clock."""
@@ -50,10 +53,13 @@ class ClockReadings:
         saved = {path: (first, age) for path, first, age in packed}
         for holder, key, own, clock in self._readings:
             first, age = saved.get((*holder.node.path, key), (own, 0.0))
-            if first != own and holder.node.parent:
-                kinds.update(holder.node.get(), holder.part, {key: clock() - age})
-            elif first != own:
-                self._baseline.scopes.assign(holder.node.path[0], {key: clock() - age})
+            if first == own:
+                continue
+            _restored.add((clock, value := clock() - age))
+            if holder.node.parent:
+                kinds.update(holder.node.get(), holder.part, {key: value})
+            else:
+                self._baseline.scopes.assign(holder.node.path[0], {key: value})
 
 
 def _readings_in(baseline: Baseline) -> Iterator[tuple[Contents, str, float, Any]]:
@@ -61,4 +67,5 @@ def _readings_in(baseline: Baseline) -> Iterator[tuple[Contents, str, float, Any
     for holder in baseline.holders():
         for key, value in holder.first.items() if not holder.node.is_data_set else ():
             if type(value) is float and type(key) is str and value != round(value, 4) and OF_A_TIME.search(key):
-                yield from ((holder, key, value, clock) for clock in CLOCKS if 0 <= clock() - value < age)
+                clocks = (clock for clock in CLOCKS if 0 <= clock() - value < age or (clock, value) in _restored)
+                yield from ((holder, key, value, clock) for clock in clocks)

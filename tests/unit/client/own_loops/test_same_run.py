@@ -296,3 +296,16 @@ def test_a_checkpoint_that_a_later_loop_has_rotated_out_does_not_come_back(trial
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
     assert [trial(out := tmp_path / "out", script, kill_at=kill_at), trial(out, script)] == [KILLED, 0], read(out)
     assert tree(out) == tree(plain)
+
+
+def test_a_timer_runs_on_through_two_loops(trial, tmp_path, script):
+    """The timer is older than any process once the first loop has restored it, and must still count as one."""
+    set_up = "import time\ntimer = {'start': time.monotonic(), 'elapsed': 0.0}\n"
+    check = """\
+            assert timer["elapsed"] < time.monotonic() - timer["start"]
+            time.sleep(0.3)
+            timer["elapsed"] = time.monotonic() - timer["start"]
+        torch.save"""
+    script.write_text(set_up + TWO_STAGES.replace("        torch.save", check))
+    codes = [trial(tmp_path, script, kill_at=moment) for moment in (11, 9, 0)]
+    assert codes == [KILLED, KILLED, 0], read(tmp_path)
