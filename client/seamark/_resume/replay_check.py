@@ -47,17 +47,24 @@ class ReplayCheck:
         """Has the calling thread's next update recorded and compared."""
         if self._area:
             self._thread = threading.get_ident()
-            UPDATES.call_before_write(self.before_update)
+            UPDATES.call_before_write(self._before_any_update)
 
     def stop_comparing(self) -> None:
         """Forgets the first execution. Call it once the repeated steps are over."""
         self._first_time = {}
 
+    def _before_any_update(self, optimizer: Any) -> None:
+        # The generator of a failed loop may linger in its step, while the script already trains other objects.
+        state = self._state.state
+        weights = {id(weight) for group in optimizer.param_groups[:1] for weight in group["params"]}
+        if state.updated_optimizers(UPDATES.count - 1) or not weights.isdisjoint(map(id, state.all_parameters())):
+            self.before_update(optimizer)
+
     def before_update(self, optimizer: Any) -> None:
         """Records an expected update's checksums, and warns if they differ from its first execution."""
         if self._thread == threading.get_ident() and self._run.is_in_step:
             self._thread = None
-            UPDATES.cancel(self.before_update)
+            UPDATES.cancel(self._before_any_update)
             with contained():
                 self._record(self._run.step, optimizer)
 
