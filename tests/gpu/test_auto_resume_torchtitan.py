@@ -7,6 +7,7 @@ import importlib.metadata
 import itertools
 import json
 import pickle
+import re
 import types
 from pathlib import Path
 
@@ -210,3 +211,14 @@ def test_verify_finds_equal_bits(home: Path) -> None:
     assert process.returncode == 0, output
     assert "EQUAL bit by bit" in output
     assert output.count("1 step repeated") + output.count("0 steps repeated") == 3, output
+
+
+def test_an_idle_step_stays_within_its_calls(tmp_path: Path) -> None:
+    arguments = (*titan("without_checkpoints")[1:], "--training.steps", "40")
+    script = {"script": PROGRAMS / "counted_module.py", "arguments": arguments}
+    with standalone(tmp_path, "--auto-resume", prefix=("env", "--chdir", str(tmp_path)), **script) as run:
+        assert run.finish(600) == 0, run.text()
+        assert "auto-resume is attached" in run.text()
+        calls = int(re.findall(r"fewest calls: (\d+)", run.logs())[0])
+    print(f"torchtitan: {calls} Python calls")
+    assert 0 < calls <= 30
