@@ -84,7 +84,7 @@ class Outputs:
 
     def enter(self, stage: Stage) -> None:
         """Switches to ``stage``, and updates which outputs are hidden. Call it when a training loop starts or ends."""
-        self.stage = stage
+        self.stage, self._repeats_steps = stage, False
         self.stop_hiding()
         self.end_later_weights()
         if stage.is_training:
@@ -92,6 +92,10 @@ class Outputs:
         elif self.is_replaying and self._hides:
             self._hidden = self.journal.outputs(stage) - self._made_again
             self.hidden_names = set(map(os.path.basename, self._hidden))
+
+    def repeat_steps(self) -> None:
+        """Lets a restored loop before the interrupted one remove its own files, as it did when it first ran."""
+        self._repeats_steps = True
 
     def stop_hiding(self) -> None:
         """Makes all earlier outputs visible. Call it when the setup code reaches the training loop."""
@@ -247,8 +251,11 @@ class Outputs:
         if not self._is_of_earlier_attempt(path):
             return False
         is_output = self.journal.is_changed_after(path, self.stage) or any(path in ancestors(at) for at in self._states)
+        first = self.journal.first.get(path)
+        is_rotated = self._repeats_steps and first is not None and first.stage == self.stage
         # Compiled code or another job may have written it.
-        return (is_output or (self._is_recent(path) and not self.is_fresh(path))) and self._is_behind()
+        is_unknown = self._is_recent(path) and not self.is_fresh(path) and not is_rotated
+        return (is_output or is_unknown) and self._is_behind()
 
     def is_fresh(self, path: str) -> bool:
         """Whether a path was written since this process has started."""

@@ -216,7 +216,10 @@ class RecordedTraining(LoopRecord):
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
         RUN.outputs.end_later_weights()
-        if not RUN.pid or not self.is_last_saved:
+        if not RUN.pid:
+            return
+        if not self.is_last_saved:
+            RUN.outputs.repeat_steps()
             return
         if saved is not None:
             RUN.outputs.resume(saved.get("logs", {}), saved.get("taken_at", 0.0))
