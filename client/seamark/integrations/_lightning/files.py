@@ -41,9 +41,11 @@ class Files:
         assert adapter.recorded is not None
         self._trainer, self._recorded, self._continues = trainer, adapter.recorded, continues
         self._note = f"lightning {adapter.run.training.number}"
-        self._earlier: dict[str, Any] = gather(self._read(adapter.directory) if continues and own_rank() == 0 else {})[
-            0
-        ]
+        earlier = self._read(adapter.directory) if continues and own_rank() == 0 else {}
+        if adapter.run.call.restarts and not continues:
+            # The loggers have made their directories before the attempt failed in its setup.
+            earlier = {"versions": self._recorded.notes.get(f"versions of {self._note}", ())}
+        self._earlier: dict[str, Any] = gather(earlier)[0]
         """The data that earlier attempts recorded.
 
         Its "names" entry maps each path that ModelCheckpoint found unused to the number of batches trained at that
@@ -62,6 +64,8 @@ class Files:
         for logger, version in zip(self._numbered_loggers(), self._earlier.get("versions", ()), strict=False):
             if type(version) is int:
                 set_version(logger, version)
+        if own_rank() == 0:
+            self._recorded.note(f"versions of {self._note}", [logger.version for logger in self._numbered_loggers()])
         with contextlib.ExitStack() as stack:
             for logger in trainer.loggers if trainer.is_global_zero else ():
                 if isinstance(logger, package.loggers.CSVLogger) and "://" not in logger.log_dir:
