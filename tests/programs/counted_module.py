@@ -3,6 +3,7 @@
 Simulated GPUs are so slow that each step would have a vote, so this paces the votes as on a fast machine.
 """
 
+import logging
 import os
 import runpy
 import sys
@@ -32,6 +33,8 @@ def after_update(optimizer, *_):
 
 
 pacing.CREDIT, pacing.VOTE_EVERY, compute_time.LEAST_INTERVAL = 0.0, 1e6, 1e6
+# The recipes' handler would open a file for each line.
+logging.disable(logging.INFO)
 register_optimizer_step_post_hook(after_update)
 del sys.argv[0]
 try:

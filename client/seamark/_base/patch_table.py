@@ -93,9 +93,7 @@ PERMANENT = (
     Patch(f"{_DATA}._utils.fetch.{{_MapDatasetFetcher.fetch,_IterableDatasetFetcher.fetch}} "
           f"{_DATA}._utils.worker._IterableDatasetStopIteration", "_torch/data_loader.py", When.LOADER,
           "Report each worker's state and the end of its stream."),
-    Patch("torch.distributed.ProcessGroup.{*all*,*reduce*,broadcast,*gather*,*scatter*,barrier} "
-          "torch.distributed.Work.wait torch.cuda.Stream.wait_event "
-          "torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced",
+    Patch("torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced",
           "_worker/compute_time.py", When.SNAPSHOTS, "Separate compute time from waiting, to find slow ranks."),
     Patch("wandb.init mlflow.MlflowClient.{create_run,log_param,log_batch}", "integrations/runs/loggers.py", When.AUTO,
           "Continue the original run in the experiment tracker."),
@@ -120,6 +118,9 @@ PERMANENT = (
 """The functions and methods that stay replaced until the process ends."""
 
 TEMPORARY = (
+    Patch("torch.distributed.ProcessGroup.{*all*,*reduce*,broadcast,*gather*,*scatter*,barrier} "
+          "torch.distributed.Work.wait torch.cuda.Stream.wait_event", "_worker/compute_time.py", When.SNAPSHOTS,
+          "Separate compute time from waiting, in about two steps a second."),
     Patch("importlib._bootstrap._load_unlocked", "keeper/imports/import_log.py", When.WORKER,
           "Record the script's imports for standby processes."),
     Patch("builtins.__import__ torch._C._cuda_init?", "keeper/standby/import_ahead.py", When.STANDBY,

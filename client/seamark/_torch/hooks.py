@@ -43,7 +43,12 @@ class BackwardHook:
                 function(outputs)
             return run(outputs, *more, **named)
 
-        patch(torch.autograd, "_engine_run_backward", run_backward)
+        self._undo, self._own = patch(torch.autograd, "_engine_run_backward", run_backward), run_backward
+
+    def remove(self) -> None:
+        """Restores torch's function for good, unless a library has replaced it since."""
+        if torch.autograd._engine_run_backward is self._own:
+            self._undo()
 
 
 def enable_step_hooks(optimizer: Any) -> None:

@@ -99,7 +99,7 @@ class ComputeTimer:
         self._stepped: set[int] = set()
         """The ids of the optimizers that have stepped in the current training step. A GAN has two."""
         self._places = [(0, 0), (-1, -1)]
-        self._untimed = list(_waiting_methods())
+        self._methods: list[_TimedMethod] = []
 
     def before_update(self, optimizer: Any, has_closure: bool = False) -> None:
         """Ends or starts a measurement at a step boundary. Call it at the start of every ``optimizer.step()``."""
@@ -120,13 +120,13 @@ class ComputeTimer:
         step, self.step = self.step, None
         for hook in step.hooks if step else ():
             hook.remove()
+        for method in self._methods if step else ():
+            method.uninstall()
         return step
 
     @never_compiled
     def _end_and_begin(self, optimizer: Any) -> None:
-        while self._untimed:
-            owner, name = self._untimed.pop()
-            setattr(owner, name, _TimedMethod(self, owner, name))
+        self._methods = self._methods or [_TimedMethod(self, *place) for place in _waiting_methods()]
         if step := self._close():
             self._next_at = step.began + max(LEAST_INTERVAL, len(step.marks) * MARK_SECONDS / SHARE)
             step.mark()
@@ -138,6 +138,8 @@ class ComputeTimer:
         while self._unread and self._unread[0].is_readable:
             self._page.add_step_time(*self._unread.popleft().seconds())
         if time.monotonic() >= self._next_at and len(self._unread) < MOST_UNREAD:
+            for method in self._methods:
+                method.install()
             self.step = TimedStep(gpu.own())
             nodes = _gradient_nodes(optimizer, self._places)
             self.step.hooks = [node.register_prehook(self._time_end_of_backward) for node in nodes]
@@ -169,14 +171,24 @@ class ComputeTimer:
 
 
 class _TimedMethod:
-    """A descriptor that times a method as a wait. Outside measured steps, callers get the original method."""
+    """A descriptor that times a method as a wait. It is installed only during measured steps."""
 
     def __init__(self, timer: ComputeTimer, owner: type, name: str) -> None:
-        self._timer, self._owner, self._method = timer, owner, vars(owner)[name]
+        self._timer, self._owner, self._name, self._method = timer, owner, name, vars(owner)[name]
         # For a method in C++, __get__ without an instance would return a function that no longer binds.
         self._unbound = getattr(owner, name)
         # torch.compile would take a call of __get__ for a part of the model.
         skip_frames_of(_TimedMethod.__get__)
+
+    def install(self) -> None:
+        """Replaces the method, unless a library has replaced it since."""
+        if vars(self._owner).get(self._name) is self._method:
+            setattr(self._owner, self._name, self)
+
+    def uninstall(self) -> None:
+        """Restores the method. That of DDP stays replaced, because torch.compile would compile the model again."""
+        if vars(self._owner).get(self._name) is self and self._name != DDP_BROADCAST:
+            setattr(self._owner, self._name, self._method)
 
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
         # torch.compile traces this with the forward pass of DDP, and would compile that again for a measured step.

@@ -45,7 +45,9 @@ def run_as_job(home: Path, script: Path, *arguments: str) -> str:
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory):
     """The reports of plain Python and of a job that has resumed, and so has all of its patches."""
-    found, others = [], ["sys.excepthook", *installed_names(row for row in TEMPORARY if row.when is When.WORKER)]
+    # The last step may have been a measured one.
+    rows = (row for row in TEMPORARY if row.when is When.WORKER or row.module == "_worker/compute_time.py")
+    found, others = [], ["sys.excepthook", *installed_names(rows)]
     for run in (run_plainly, run_as_job):
         home = tmp_path_factory.mktemp("patches")
         (home / "targets.json").write_text(json.dumps([installed_names(PERMANENT), others]))

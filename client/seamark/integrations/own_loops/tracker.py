@@ -388,6 +388,7 @@ class Tracker:
                 RUN.leave_unprotected()
             if found_trainings.has_found_trainer() and not self._deferred_warning and not self._cursor:
                 UPDATES.forget(self.on_optimizer_step)
+                self._backward_hook.remove()
             # With a closure, the step's collectives come after this hook.
             self._updates_alone += bool(self._deferred_warning)
             if (reason := self._deferred_warning) and self._updates_alone > has_closure:
