@@ -53,6 +53,8 @@ class Snapshots:
         failed_step: the step at which the previous attempt failed. It gets a snapshot, so no step is repeated twice.
         last_step: the latest step at which the ranks attempted a snapshot.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
+        holds: the reasons for which the latest snapshot must stay the latest. While there are any, the ranks only
+            vote. All ranks must have the same ones at each vote.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class Snapshots:
         self.failed_step = self.last_step = -1
         self.voting: Background[Vote] | None = None
         self.has_replicas = self._asks = False
+        self.holds: set[str] = set()
 
     def last_vote(self) -> Vote:
         """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
@@ -168,7 +171,7 @@ class Snapshots:
             self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
             self._clock.before_vote(step, state.batches_left() if state else None)
             self._name_cost()
-        is_wanted = self.is_planned(step) or self._is_wanted_for_disk(last)
+        is_wanted = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
             self.last_step, is_crowded = step, memory.slots.are_being_made

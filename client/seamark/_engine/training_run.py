@@ -459,7 +459,8 @@ class TrainingRun:
             self.check(state)
             self.stop(state)
             return
-        if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
+        is_due = vote.disk_is_due and not self.snapshots.holds
+        if is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
             self.check(state)
             self._save_now(state.for_snapshot)
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)

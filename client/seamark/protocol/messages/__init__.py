@@ -17,6 +17,7 @@ from seamark.protocol.messages.ranks import *
 from seamark.protocol.messages.replicas import *
 from seamark.protocol.messages.shards import *
 from seamark.protocol.messages.spares import *
+from seamark.protocol.messages.verdicts import *
 from seamark.protocol.messages.waits import *
 from seamark.protocol.messages.workers import *
 

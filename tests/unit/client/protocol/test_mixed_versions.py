@@ -86,6 +86,7 @@ NEW = {
     *("Welcome.tell_code", "JobCode", "CodeAccepted"),
     *("Welcome.tell_warm", "KeepWarm", "WarmReport", "WarmOrder", "JobImports", "Acknowledged.note"),
     *("SharedState.hardware_fault",),
+    *("ResumeVerdict", "LossReport", "StepLoss"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
 that the receiver is newer."""

@@ -1,0 +1,52 @@
+"""The result of checking a resume, and the losses that the check has recorded."""
+
+from __future__ import annotations
+
+from seamark.protocol.messages.base import Count, Iteration, Part, Short, Text
+
+IDENTICAL, CLOSE, DIFFERS, NOT_CHECKED = OUTCOMES = ("identical", "close", "differs", "not checked")
+"""The outcomes of a check. With "close", only the losses differ, by less than nondeterministic kernels may explain."""
+
+
+class StepLoss(Part, frozen=True):
+    """The finite scalar from which the first backward pass of a step has started."""
+
+    step: Count
+    loss: float
+
+
+class ResumeVerdict(Part, frozen=True):
+    """What the comparison of the repeated steps has shown about one resume. It is sent like a ``SaveReport``.
+
+    For earlier releases, which ignore it, the ``notice`` of the same message repeats a warning.
+
+    Attributes:
+        resumed_from: the step of the restored state.
+        outcome: one of `OUTCOMES`.
+        text: the verdict for the terminal. It follows "resumed from step N; ", or "warning: " if the run differs.
+        source: where the state came from, as in ``Stamps.state_source``.
+        compared: the number of steps that were compared.
+        differs_at: the first step that differs; -1 if none does.
+        rank: the rank that differs first, or else 0.
+        not_restored: the objects that are known to lack their saved values.
+        suspects: further objects that may explain a difference.
+        before, again: the losses of ``rank`` in the first and in the second pass over the compared steps.
+    """
+
+    resumed_from: Count
+    outcome: Short
+    text: Text
+    source: Short = ""
+    compared: Count = 0
+    differs_at: Iteration = -1
+    rank: Count = 0
+    not_restored: tuple[Text, ...] = ()
+    suspects: tuple[Text, ...] = ()
+    before: tuple[StepLoss, ...] = ()
+    again: tuple[StepLoss, ...] = ()
+
+
+class LossReport(Part, frozen=True):
+    """Some losses that rank 0 has recorded since its last report, in order. It is sent like a ``SaveReport``."""
+
+    losses: tuple[StepLoss, ...]
