@@ -26,6 +26,7 @@ from seamark._base.environment import (
     REQUIRE_RESUME,
     RESUME_STEP,
     SEPARATE_STDERR,
+    STOP_IF_DIFFERENT,
     VERIFY_SEED,
 )
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
@@ -86,6 +87,7 @@ def run(
     max_restarts: int,
     auto_resume: bool,
     require_resume: bool,
+    stop_if_different: bool,
     from_scratch: bool,
     leave_slow_hosts: float | None,
     name: str | None,
@@ -118,6 +120,7 @@ def run(
       seamark run --standalone --nproc-per-node 4 train.py --steps 1000
       seamark run --standalone --nproc-per-node 4 --auto-resume finetune.py      a Trainer, unchanged
       seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
+      seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
 
     \b
     In front of a command that starts its own ranks (docs/start/launchers.md):
@@ -227,6 +230,8 @@ def run(
         variables[COMMAND] = "1"
     if require_resume:
         variables[REQUIRE_RESUME] = "1"
+    if stop_if_different:
+        variables[STOP_IF_DIFFERENT] = "1"
     if auto_resume or require_resume:
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     elif from_scratch:

@@ -106,6 +106,13 @@ _OPTIONS = (
         "continuing after a warning.",
     ),
     click.option(
+        "--stop-if-different",
+        is_flag=True,
+        help="With --auto-resume or seamark.track: if a resumed run differs from its first pass, end the job with exit "
+        "code 3 and keep the state from before the resume. Without this option, the same command continues "
+        "from that state. Default: warn and train on.",
+    ),
+    click.option(
         "--from-scratch",
         is_flag=True,
         help="With --auto-resume: delete the state that an earlier job of this command has left, and start from step "

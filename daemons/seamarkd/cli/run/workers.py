@@ -26,6 +26,7 @@ from seamark._base.environment import (
     REQUIRE_RESUME,
     RESUME_STEP,
     SEPARATE_STDERR,
+    STOP_IF_DIFFERENT,
     STOPPED_TIMEOUT,
     TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
@@ -45,6 +46,16 @@ Counted = Literal["gpu", "cpu", "auto", "xpu"]
 MAX_WORKERS = 1_000
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
+OF_OPTIONS = (
+    VIRTUAL_LOCAL_RANK,
+    SEPARATE_STDERR,
+    AUTO_RESUME,
+    REQUIRE_RESUME,
+    STOP_IF_DIFFERENT,
+    RESUME_STEP,
+    FROM_SCRATCH,
+)
+"""The variables that options set. A job never inherits them from the environment of its command."""
 
 
 class WorkerCount(click.ParamType["int | Counted"]):
@@ -171,7 +182,6 @@ def worker_environment(
         raise click.UsageError(str(problem)) from None
     # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
-    of_options = (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, REQUIRE_RESUME, RESUME_STEP, FROM_SCRATCH)
-    for name in (*of_options, COMMAND, WORKER, CHOSEN_THREADS):
+    for name in (*OF_OPTIONS, COMMAND, WORKER, CHOSEN_THREADS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})
