@@ -31,6 +31,7 @@ from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepa
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
+from seamark._state.variables import leave_out
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
@@ -194,7 +195,7 @@ class TrackedState(LoopState):
         """Right after `load`, captures the state again, and returns the names of the objects that differ."""
         now, state = self.packed(), self.state
         names = [*state.parameters, *(name + BUFFERS for name, _ in state.models()), *state.names_of_states()]
-        differing = [name for name in names if name in saved and not is_restored(saved[name], now[name])]
+        differing = [name for name in names if name in saved and not is_restored(_wanted(saved[name]), now[name])]
         if differing:
             # The state of a timer changes by itself.
             again = self.packed()
@@ -327,6 +328,15 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
         "wrappers": [path for path, layer in layers if isinstance(layer, DistributedDataParallel | nn.DataParallel)],
         "left out": sum(key in left_out for key in first),
         "sharded buffers": any(map(is_sharded, all_buffers(model))),
+    }
+
+
+def _wanted(saved: Any) -> Any:
+    """Returns an object's saved state without the trainer's attributes that ``SEAMARK_LEAVE_OUT`` names."""
+    if not leave_out.left_out().names or not isinstance(saved, dict):
+        return saved
+    return {
+        key: value for key, value in saved.items() if "." not in str(key) or not leave_out.left_out().covers(str(key))
     }
 
 

@@ -15,7 +15,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
-from seamark._state.variables import kinds
+from seamark._state.variables import kinds, leave_out
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
@@ -23,6 +23,7 @@ from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.tensors import has_memory, is_sharded, local
 from seamark._worker.notices import some, tell_user
+from seamark._worker.suspects import SUSPECTS
 
 GATHERED_BYTES = 16 << 20
 """The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""
@@ -49,12 +50,14 @@ class Variables:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
+        restored_names: the variables, attributes and items that the latest `load` has restored.
     """
 
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
         self.baseline, self.iterators = baseline, iterators
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.clocks = ClockReadings(baseline)
+        self.restored_names: tuple[str, ...] = ()
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
@@ -115,6 +118,7 @@ class Variables:
             }
         )
         saved, large, room = writer.result(self._parts_of_optimizers()), {}, GATHERED_BYTES
+        leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
         for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
             if (room := room - tensor.nbytes) < 0:
                 large[number] = saved["tensors"].pop(number)
@@ -243,6 +247,7 @@ class Variables:
         if (saved := _of_snapshot(state)) is None:
             load_objects()
             return
+        SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
         # an iterator on its way.
@@ -261,6 +266,7 @@ class Variables:
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
         self._lost = names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
+        self.restored_names = tuple(name for name in dict.fromkeys(map(shown, _paths_in(saved))) if name not in names)
         if second.has_lost_weights and names:
             raise RestartAbort(
                 f"the run can't resume, because the weights in {some(names, ', ')} can't be restored: the script has "
@@ -297,6 +303,7 @@ class Variables:
 
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Restores the result of `small`. Values that were too large for it come from the later snapshot ``state``."""
+        small = leave_out.left_out().removed_from(small)
         if later := _of_snapshot(state):
             left = {path for path, node in small["data"] if node[0] == "left"}
             for path, part, keys, values, removed in small["changes"]:
@@ -374,4 +381,16 @@ def _is_simulator(node: Node) -> bool:
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:
     """Extracts the saved variables from a snapshot. Returns None for states written by earlier releases."""
     saved = metadata(state).get("variables")
-    return saved and {**saved, "tensors": saved["tensors"] | state.get(LARGE_VARIABLES, {})}
+    whole = saved and {**saved, "tensors": saved["tensors"] | state.get(LARGE_VARIABLES, {})}
+    return whole and leave_out.left_out().removed_from(whole)
+
+
+def _paths_in(saved: Mapping[str, Any]) -> Iterator[Path]:
+    """Yields the path of each variable, attribute and item whose value ``saved`` has."""
+    for path, part, keys, values, removed in saved["changes"]:
+        if removed is None:
+            yield path
+        else:
+            pairs = zip(keys, values, strict=True)
+            yield from ((*path, part, key) for key, value in pairs if type(value) is not tuple or value[0] != "left")
+    yield from (path for path, node in saved["data"] if node[0] != "left")

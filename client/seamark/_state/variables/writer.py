@@ -21,6 +21,8 @@ tensors  by number
 shared   only if a node is a part of an optimizer's state: by its number, the optimizer's name, the index of
          the parameter, and the key. Without a key, it is the parameter's whole entry
 =======  =====================================================================================================
+
+With ``SEAMARK_LEAVE_OUT``, the key "left_out" has the names that the result lacks for that reason.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import functions, kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.leave_out import left_out
 from seamark._state.variables.watches import LongWatch, Watch
 from seamark._torch import data_loader, gpu
 from seamark._torch.modules import INTERNALS, has_reducer
@@ -96,6 +99,7 @@ class VariableWriter:
         self._tensors: list[torch.Tensor] = []
         self._written: dict[int, tuple[int, Any]] = {}
         """Maps an object's id to its node number and the object, which is kept alive so that its id is not reused."""
+        self._left_out = left_out()
         self._path: Path = ()
         self._values = self._bytes = 0.0
         self.left: dict[Path, tuple[str, object]] = {}
@@ -104,17 +108,18 @@ class VariableWriter:
     def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
         """Returns everything added so far. ``of_optimizers`` yields the path and object of optimizer state entries."""
         shared = {self._written[id(part)][0]: place for place, part in of_optimizers if id(part) in self._written}
-        return {
+        saved: dict[str, Any] = {
             "changes": self._changes,
             "data": self._data,
             "nodes": self._nodes,
             "tensors": dict(enumerate(self._tensors)),
         } | ({"shared": shared} if shared else {})
+        return self._left_out.removed_from(saved | {"left_out": self._left_out.used}) if self._left_out.names else saved
 
     def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
         """Adds the changed variables of ``scope``, or all of them if the scope is not in the baseline."""
         root = self._baseline.roots.get(scope)
-        if names := root.changed_keys(variables) if root else list(variables):
+        if names := self._wanted((scope, ATTRIBUTES), root.changed_keys(variables) if root else list(variables)):
             # A new variable with a function is from an import in the loop, which runs again.
             lost = [name for name in names if root and name in root.first and self._is_lost_function(variables[name])]
             values = self._changed_values(self._room, (scope, ATTRIBUTES), {n: variables[n] for n in names}, lost)
@@ -123,6 +128,8 @@ class VariableWriter:
     def add_holder(self, holder: Contents) -> None:
         """Adds the changes in one part of a baseline object."""
         node, part, thing = holder.node, holder.part, holder.node.get()
+        if self._left_out.covers_path(node.path):
+            return
         room, items = self._of_data_sets if node.is_data_set else self._room, kinds.members(thing, part)
         if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
             self._add_whole(node.path, thing, part, room)
@@ -132,7 +139,7 @@ class VariableWriter:
         if part == SEQUENCE or not set(map(type, (*keys, *removed))) <= {str, int}:
             if keys or removed:
                 self._add_whole(node.path, thing, part, room)
-        elif keys or removed:
+        elif (keys := self._wanted((*node.path, part), keys)) or removed:
             lost = [key for key in keys if self._is_lost_function(now[key])]
             if lost and part == ATTRIBUTES and not is_users_class(type(thing)):
                 # A library sets such a function at its first use, and must not take that for done in a new process.
@@ -143,6 +150,8 @@ class VariableWriter:
     def add_watched(self, number: int, watch: Watch) -> None:
         """Adds the object with this id, which has changed."""
         node, thing = self._baseline.nodes[number], watch.get()
+        if self._left_out.covers_path(node.path):
+            return
         room = self._of_data_sets if node.is_data_set and isinstance(watch, LongWatch) else self._room
         if not isinstance(watch, LongWatch):
             self._data.append((node.path, self._within(room, node.path, self._node_of_data, thing)))
@@ -154,6 +163,10 @@ class VariableWriter:
     def add_iterator(self, path: Path, position: Any) -> None:
         """Adds an iterator of the baseline."""
         self._data.append((path, ("iterator", None, position)))
+
+    def _wanted(self, place: Path, keys: list[Any]) -> list[Any]:
+        """Returns the keys that the user has not left out, so that the others cost no time and cause no warning."""
+        return [key for key in keys if not self._left_out.covers_path((*place, key))] if self._left_out.names else keys
 
     def _changed_values(self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any]) -> list[Any]:
         """Serializes the values in ``changed``.

@@ -24,10 +24,12 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
+from seamark._state.variables import leave_out
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
+from seamark._worker.suspects import SUSPECTS
 
 MOST_VALUES = 10_000
 """The max values per attribute; more take too long to encode in each step. 100 scalars in a list count as one."""
@@ -67,6 +69,7 @@ class AttributeState:
     def __init__(self, holders: Mapping[str, Holder], tracked: Iterable[Any]) -> None:
         self.objects: dict[str, Any] = {}
         self._holders: dict[str, Holder] = {}
+        self._left_out = leave_out.left_out()
         self._seen = {id(holder.thing) for holder in holders.values()}
         for thing in tracked:
             self._is_new(thing)
@@ -119,7 +122,9 @@ class AttributeState:
         }
         for path, saved in (unchanged | dict(state)).items():
             owner, _, name = path.rpartition(".")
-            if owner in self._holders:
+            if self._left_out.covers(path):
+                SUSPECTS.add_lost([path], leave_out.REASON)
+            elif owner in self._holders:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
 
@@ -167,7 +172,7 @@ class AttributeState:
     def _attributes(self) -> Iterator[tuple[str, bool, Any]]:
         for owner, holder in self._holders.items():
             for name, value in vars(holder.thing).items():
-                if name not in holder.never:
+                if name not in holder.never and not (self._left_out.names and self._left_out.covers(f"{owner}.{name}")):
                     yield f"{owner}.{name}", name in holder.always, value
 
 
