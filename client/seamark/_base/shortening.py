@@ -8,7 +8,7 @@ LISTED = 8
 """The default maximum number of names shown in a list. The rest are only counted."""
 
 NOTE_IN_LOG = "seamark note: "
-"""Begins a line in a rank's log which the job also has among its notes."""
+"""Begins a line in a rank's log which ``seamark run`` does not print."""
 UNPROTECTED = "not protected: "
 """The prefix of a message saying that a run gets no snapshots. ``seamark status`` shows it as a warning."""
 WHOLE_LIST = "\nall of them: "

@@ -16,7 +16,8 @@ from seamark._state.settings import name_continuation
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._worker.hook_errors import contained
-from seamark._worker.notices import some, tell_user
+from seamark._worker.notices import tell_user
+from seamark._worker.suspects import SUSPECTS
 
 log = logging.getLogger("seamark.track")
 
@@ -131,10 +132,8 @@ class PendingState:
 
     def _check(self) -> None:
         with contained():
-            if names := tuple(self._objects.not_restored(self._state)):
-                tell_user(
-                    f"after the restore of step {self._step}, these differ from the snapshot: {some(names, ', ')}. The "
-                    "result may differ from that of an undisturbed run. Create them before the loop, and let "
-                    "load_state_dict() restore all that state_dict() returns",
-                    names,
-                )
+            SUSPECTS.add_lost(
+                self._objects.not_restored(self._state),
+                f"after the restore of step {self._step}, the value differs from the snapshot. Create the object "
+                "before the loop, and let load_state_dict() restore all that state_dict() returns",
+            )

@@ -18,6 +18,7 @@ from torch import nn
 
 from seamark._state.stateful import Value
 from seamark._worker.notices import tell_user
+from seamark._worker.suspects import SUSPECTS
 
 TESTED = (0, 16)
 DATA_PARALLEL = "megatron.core.distributed."
@@ -172,7 +173,7 @@ class _LateGather:
 
 
 class MegatronModels:
-    """The Megatron-Core models of one run, empty by default. Warns about unknown or untested features.
+    """The Megatron-Core models of one run, empty by default. Warns about parts that Seamark does not know.
 
     Args:
         things: the modules and the optimizers of torch that the script's variables lead to.
@@ -192,8 +193,7 @@ class MegatronModels:
             tell_user(MAY_DIFFER + problem)
         elif own:
             self._gathers = [gather for gather in map(_LateGather, wrappers) if gather.is_used]
-            if limits := " and ".join(_untested(things)):
-                tell_user(f"Seamark is not tested with {limits}: check this script with seamark verify")
+            SUSPECTS.add_untested(_untested(things))
 
     @property
     def hide_gradients(self) -> bool:

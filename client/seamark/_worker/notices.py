@@ -43,9 +43,7 @@ def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
     if not hand_over(legacy.worker_report, notice=without_passwords(text + rest)):
         _warn(text)
         return
-    # The rank's log gets it in a form that ``seamark run`` knows, and so does not print a second time.
-    with contextlib.suppress(OSError, ValueError):
-        print(f"{NOTE_IN_LOG}{text}\n", end="", file=sys.stderr, flush=True)
+    _write_to_rank_log(text)
     for handler in _handlers():
         if getattr(handler, "stream", None) not in (sys.stderr, sys.stdout) and log.isEnabledFor(logging.WARNING):
             handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
@@ -53,6 +51,23 @@ def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
 
 # The layer of object storage is below this one.
 outages.LISTENERS.append(tell_user)
+
+
+def log_only(text: str) -> None:
+    """Writes a line to this rank's log, whatever the script's logging settings are, and keeps it off the terminal.
+
+    Without daemons, stderr is the terminal, so the line goes only to the logger ``seamark``, at level INFO.
+    """
+    log.info("%s", text)
+    with contextlib.suppress(MissingEnvironmentError):
+        if not WorkerEnvironment.for_reports().alone:
+            _write_to_rank_log(without_passwords(" ".join(text.split())))
+
+
+def _write_to_rank_log(line: str) -> None:
+    # ``seamark run`` does not print the lines with this prefix.
+    with contextlib.suppress(OSError, ValueError):
+        print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)
 
 
 def print_line(text: str) -> None:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
-log = logging.getLogger("seamark")
+from seamark._worker.notices import log_only
 
 MOST_SUSPECTS = 32
 
@@ -27,6 +26,11 @@ class Suspects:
         """Adds objects that may matter, before or after a failure. Only the log gets the ``reason``."""
         self.possible = _with(self.possible, names, reason)
 
+    def add_untested(self, features: Iterable[str]) -> None:
+        """Adds the features of a framework that the training uses, and with which Seamark is not tested."""
+        names = (f"{feature} (not tested)" for feature in features)
+        self.add_possible(names, "check this script with seamark run --drill, or with seamark verify")
+
     def add_lost(self, names: Iterable[str], reason: str) -> None:
         """Adds objects that the restore in progress has lost. Only the log gets the ``reason``."""
         self.lost = _with(self.lost, names, reason)
@@ -35,7 +39,7 @@ class Suspects:
 def _with(known: tuple[str, ...], names: Iterable[str], reason: str) -> tuple[str, ...]:
     new = [name for name in dict.fromkeys(names) if name not in known][: MOST_SUSPECTS - len(known)]
     if new:
-        log.info("%s: %s", ", ".join(new), reason)
+        log_only(f"{', '.join(new)}: {reason}")
     return (*known, *new)
 
 

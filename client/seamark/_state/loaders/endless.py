@@ -22,7 +22,7 @@ from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
 from seamark._state.loaders.workers import Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._torch import data_loader
-from seamark._worker.notices import tell_user
+from seamark._worker.suspects import SUSPECTS
 
 _passes: weakref.WeakSet[EndlessPass] = weakref.WeakSet()
 
@@ -90,10 +90,11 @@ class EndlessPass(Pass):
         if not (attribute := max(names, default="")):
             return None
         if self.workers.count and self.owner():
-            tell_user(
-                f"the loader of {self.dataset_name} keeps its workers for all epochs. A resume restores their order "
-                "and RNG state, but not their caches. If a sample depends on earlier ones, as with YOLO's mosaic, the "
-                "augmentation then differs from that of an undisturbed run. Without workers it stays the same"
+            SUSPECTS.add_possible(
+                [f"the workers that load {self.dataset_name}"],
+                "the loader keeps them for all epochs. A resume restores their order and RNG state, but not their "
+                "caches. If a sample depends on earlier ones, as with YOLO's mosaic, the augmentation then differs "
+                "from that of an undisturbed run. Without workers it stays the same",
             )
         generators = self._generators | dict(found for at, found in sorted(self._later.items()) if at < self.handed)
         return {
@@ -139,7 +140,8 @@ def restore(saved: Sequence[Mapping[str, Any]]) -> None:
             each for each in living_loaders() if data_loader.is_endless(each) and _name_of(each) == position["loader"]
         ]
         if len(alike) > 1:
-            tell_user(f"several loaders are alike ({position['loader']}), so their batches may differ after the resume")
+            reason = "several loaders are alike, and all of them get the same position"
+            SUSPECTS.add_possible([f"the position of {position['loader']}"], reason)
         for loader in alike:
             present = data_loader.watcher_of(vars(loader).get(position["attribute"]))
             if present is None or (present.seed, present.handed) != (position["seed"], position["handed"]):

@@ -62,7 +62,6 @@ class Variables:
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
         self._named: set[str] = set()
-        self._named_inputs: set[str] = set()
         self._lost: list[str] = []
         self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
@@ -80,7 +79,7 @@ class Variables:
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
-        self._name_inputs(
+        _suspect_inputs(
             node.path
             for node in nodes
             if not node.is_data_set and kinds.is_input(node.get()) and not _is_simulator(node)
@@ -92,9 +91,10 @@ class Variables:
                 "processes. So the result differs from that of an undisturbed run",
                 names,
             )
+            SUSPECTS.add_possible(names, "the state of this environment is not saved")
         if left_out := self.baseline.left_out:
             limits = f"only {MOST_OBJECTS} objects are inspected, up to {DEEPEST} references away from a variable"
-            self._name({path[:3]: f"may have changes that are not seen, because {limits}" for path in left_out})
+            SUSPECTS.add_possible((shown(path[:3]) for path in left_out), f"changes may be missed: {limits}. {CURE}")
 
     def begin_loop(self) -> None:
         """Refreshes the weight addresses and forgets omitted values, which the code before a loop recreates."""
@@ -106,7 +106,7 @@ class Variables:
     def packed(self, kept: Callable[[], Iterable[torch.Tensor]]) -> PackedState:
         """Returns the snapshot entries for the variables. ``kept`` returns the tensors that other objects save."""
         writer = self._write(WHOLE, kept, looks=True)
-        self._name_inputs(writer.inputs)
+        _suspect_inputs(writer.inputs)
         before, self._left = self._left, writer.left
         # An object that stays the same is from before the loop, unless the baseline has seen it change.
         old = {path for path, node in writer.result()["data"] if node[0] == "left"}
@@ -272,11 +272,7 @@ class Variables:
                 f"the run can't resume, because the weights in {some(names, ', ')} can't be restored: the script has "
                 "to create the same objects before its loop as when the state was saved. The saved state is kept"
             )
-        if names:
-            tell_user(
-                f"the run resumes, but without what the loop had put into {some(names, ', ')}. {CURE}",
-                tuple(names),
-            )
+        SUSPECTS.add_lost(names, f"what the loop had put there is not restored. {CURE}")
 
     def not_restored(self, state: Mapping[str, Any]) -> list[str]:
         """Returns the variables that differ from the snapshot right after `load`, except those that it reported."""
@@ -341,27 +337,20 @@ class Variables:
         With ``but_unused``, a generator counts only from its first item on.
         """
         idle = {inspect.GEN_CLOSED, *([inspect.GEN_CREATED] if but_unused else [])}
-        names = [
-            name
+        iterators = {
+            name: thing
             for variables in self.baseline.variables().values()
             for name, thing in variables.items()
             if self.baseline.node_of(thing) and id(thing) not in but and kinds.kind_of(thing) is Kind.ITERATOR
             if not (self.iterators and self.iterators.position_of(thing))
             if not kinds.restarts_at_iter(thing)
             if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
-        ]
-        for name in set(names) - self._named:
-            self._named.add(name)
-            tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
-
-    def _name_inputs(self, paths: Iterable[Path]) -> None:
-        if names := tuple(name for name in dict.fromkeys(map(shown, paths)) if name not in self._named_inputs):
-            self._named_inputs.update(names)
-            tell_user(
-                f"a snapshot does not have the position of the queue, pipe or file in {some(names, ', ')}. If the "
-                "loop's body takes data from there, a fault can change the result. A DataLoader keeps its position",
-                names,
-            )
+        }
+        SUSPECTS.add_possible(iterators, f"snapshots don't contain the position of this iterator: {cure}")
+        for name in iterators.keys() - self._named:
+            if not _may_restart_at_iter(iterators[name]):
+                self._named.add(name)
+                tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
 
     def _name(self, losses: Mapping[Path, str]) -> None:
         new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}
@@ -369,6 +358,20 @@ class Variables:
         for why in dict.fromkeys(new.values()):
             names = tuple(name for name in new if new[name] == why)
             tell_user(f"a fault would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+
+
+def _suspect_inputs(paths: Iterable[Path]) -> None:
+    SUSPECTS.add_possible(
+        map(shown, paths),
+        "snapshots don't contain the position of a queue, pipe or file. If the loop's body takes data from there, a "
+        "failure can change the result. A DataLoader keeps its position",
+    )
+
+
+def _may_restart_at_iter(iterator: object) -> bool:
+    """Whether an iterator's ``__iter__`` does more than return it, and so may begin a new pass, as in Keras."""
+    method = inspect.getattr_static(type(iterator), "__iter__", None)
+    return inspect.isfunction(method) and bool(method.__code__.co_names)
 
 
 def _is_simulator(node: Node) -> bool:

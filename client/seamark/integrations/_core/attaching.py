@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from seamark._base.shortening import shortened
 from seamark._worker.hook_errors import LONGEST_ERROR
 from seamark._worker.hook_errors import Unsupported as Unsupported
+from seamark._worker.suspects import SUSPECTS
 from seamark.integrations._core.found_trainings import leave_alone
 
 
@@ -45,10 +46,9 @@ def refuse(reason: str) -> None:
         raise Unsupported(reason)
 
 
-def with_limits(name: str, untested: Mapping[str, object]) -> str:
-    """Returns a trainer's display name, followed by the untested features that it uses."""
-    limits = " and ".join(what for what, is_used in untested.items() if is_used)
-    return f"{name}; it is not tested with {limits}" if limits else name
+def suspect_untested(untested: Mapping[str, object]) -> None:
+    """Makes suspects of the untested features that a training uses. ``untested`` maps each to whether it is used."""
+    SUSPECTS.add_untested(feature for feature, is_used in untested.items() if is_used)
 
 
 def major_minor(version: str) -> tuple[int, ...]:

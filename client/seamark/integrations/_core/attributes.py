@@ -5,7 +5,7 @@ is saved once it differs from its value at the start of the run. Tensors always 
 keep the value that the new process gives them, which may be a different file descriptor or start time.
 
 Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. If an opaque
-attribute is replaced, a warning names it on resume.
+attribute is replaced, the verdict on a resume names it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from seamark._state.variables import leave_out
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
-from seamark._worker.notices import some, tell_user
 from seamark._worker.suspects import SUSPECTS
 
 MOST_VALUES = 10_000
@@ -143,12 +142,12 @@ class AttributeState:
         return after
 
     def name_losses(self) -> None:
-        """Warns about changed attributes that the loaded state could not restore."""
-        if self._lost:
-            tell_user(
-                f"the run resumes, but these attributes are reset to their initial values: {some(self._lost, ', ')}. "
-                "If the result depends on them, make them plain data or tensors, or create them before the first step"
-            )
+        """Gives the verdict the changed attributes that the loaded state could not restore."""
+        SUSPECTS.add_lost(
+            self._lost,
+            "the attribute is reset to its initial value. If the result depends on it, make it plain data or tensors, "
+            "or create it before the first step",
+        )
 
     def _add(self, owner: str, holder: Holder) -> None:
         self._holders[owner] = holder

@@ -19,10 +19,8 @@ from seamark._base.patching import after_call, patch
 from seamark._state.schema import PackedState
 from seamark._state.stateful import Value
 from seamark._state.tracked_state import TrackedState
-from seamark._torch.group import own_rank
 from seamark._worker.hook_errors import tell_unprotected
-from seamark._worker.notices import tell_user
-from seamark.integrations._core.attaching import Unsupported, refuse
+from seamark.integrations._core.attaching import Unsupported, refuse, suspect_untested
 from seamark.integrations._deepspeed import deepspeed_engine
 from seamark.integrations._deepspeed.deepspeed_engine import Partitions, powers_of
 
@@ -145,7 +143,7 @@ class Engines:
                 objects[f"{name} scaler"] = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
             elif powers := powers_of(inner):
                 objects[f"{name} powers of betas"] = _as_value(powers)
-            _name_untested(engine)
+            suspect_untested(deepspeed_engine.untested(engine))
         weights = (weight for module in self._modules for weight in module.parameters())
         sharded = {id(each): each for each in weights if hasattr(each, "ds_tensor") and id(each) not in in_partitions}
         # These come first, because loading the partitions gathers the weights that ZeRO 3 keeps whole.
@@ -218,12 +216,6 @@ def _check(engine: Any) -> bool:
         return False
     refuse(deepspeed_engine.why_not(engine))
     return True
-
-
-def _name_untested(engine: Any) -> None:
-    features = [feature for feature, is_used in deepspeed_engine.untested(engine).items() if is_used]
-    if features and own_rank() == 0:
-        tell_user(f"auto-resume is not tested with {' and '.join(features)}: check this script with seamark verify")
 
 
 def _is_engine(module: nn.Module) -> bool:

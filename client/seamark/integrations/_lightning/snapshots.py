@@ -27,10 +27,11 @@ from seamark._objects.locations import problem_with
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank, world_size
-from seamark._worker.notices import some, tell_user
+from seamark._worker.notices import tell_user
+from seamark._worker.suspects import SUSPECTS
 from seamark.integrations import auto_resume
 from seamark.integrations._core import found_trainings
-from seamark.integrations._core.attaching import Unsupported, attaching, major_minor, refuse, with_limits
+from seamark.integrations._core.attaching import Unsupported, attaching, major_minor, refuse, suspect_untested
 from seamark.integrations._core.attributes import SCALARS, Holder
 from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._lightning import loop as inside
@@ -338,11 +339,8 @@ class FitLoop:
 
     def _load_metrics(self, saved: Mapping[str, Any]) -> None:
         inside.restore_metrics(self._trainer, saved)
-        if saved["lost"]:
-            tell_user(
-                f"this epoch's accumulated values of {some(saved['lost'], ', ')} are reset on resume, because they "
-                "are logged with a sync_dist_group"
-            )
+        reason = "this epoch's accumulated value is reset, because it is logged with a sync_dist_group"
+        SUSPECTS.add_lost(saved["lost"], reason)
 
     def _callbacks(self) -> list[Any]:
         return [c for c in self._trainer.callbacks if not _is_a(c, *ONLY_SHOW, "AutoResume", "SeamarkCallback")]
@@ -420,6 +418,10 @@ class AsWithoutSeamark(FitLoop):
             save(*arguments, **named)
 
     def _begin(self, name: str = "") -> None:
+        suspect_untested(self._untested())
+        if inside.saves_in_background(self._trainer) and own_rank() == 0:
+            # No verdict covers files.
+            tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
         super()._begin(self._name())
         self._files.write()
 
@@ -454,15 +456,17 @@ class AsWithoutSeamark(FitLoop):
 
     def _name(self) -> str:
         trainer, version = self._trainer, inside.package_of(self._trainer).__version__
-        strategy = type(trainer.strategy).__name__
-        untested = {
-            "this version": major_minor(version) > NEWEST,
-            "this strategy": strategy not in STRATEGIES,
-            "this precision plugin": type(trainer.precision_plugin).__name__ not in PRECISIONS,
-            "AsyncCheckpointIO, whose newest file a fault may lose": inside.saves_in_background(trainer),
+        return f"{type(trainer).__name__} (Lightning {version}, {type(trainer.strategy).__name__})"
+
+    def _untested(self) -> dict[str, object]:
+        trainer = self._trainer
+        strategy, precision = type(trainer.strategy).__name__, type(trainer.precision_plugin).__name__
+        return {
+            "this version of Lightning": major_minor(inside.package_of(trainer).__version__) > NEWEST,
+            strategy: strategy not in STRATEGIES,
+            precision: precision not in PRECISIONS,
             "an on_load_checkpoint that does more than set attributes": with_own_loading(trainer),
         }
-        return with_limits(f"{type(trainer).__name__} (Lightning {version}, {strategy})", untested)
 
 
 class Seeded(Protocol):

@@ -23,7 +23,7 @@ from seamark._torch.group import own_rank
 from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
 from seamark._worker.updates import UPDATES
-from seamark.integrations._core.attaching import Unsupported, attaching, refuse, with_limits
+from seamark.integrations._core.attaching import Unsupported, attaching, refuse, suspect_untested
 from seamark.integrations._core.attributes import Holder
 from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
@@ -107,6 +107,7 @@ class TitanLoop:
             with refused_together():
                 holders = {key: Holder(held, never=OF_ONE_PROCESS.get(key, ())) for key, held in parts.holders.items()}
                 name, objects, managed = self._name(), self._objects(), self._managed()
+                suspect_untested(self._parts.untested)
             adapter.begin(name, parts.step(), objects, holders, self._beside, managed=managed)
         except Unsupported as reason:
             self._lifecycle.give_up(str(reason))
@@ -199,7 +200,7 @@ class TitanLoop:
 
     def _name(self) -> str:
         name = ", ".join([f"torchtitan {VERSION}", *self._parts.parallelisms])
-        return with_limits(f"{self._kind} ({name})", self._parts.untested)
+        return f"{self._kind} ({name})"
 
 
 def has_shuffle_buffer(loader: object) -> bool:

@@ -96,8 +96,8 @@ class Parts:
         self.holders: dict[str, Any] = {"trainer": trainer}
         self.managed: list[object] = [self.loader, trainer.metrics_processor]
         self.untested = {
-            "this version": VERSION not in TESTED,
-            "this class": type(trainer) is not Trainer and type(trainer).__module__.startswith("torchtitan."),
+            "this version of torchtitan": VERSION not in TESTED,
+            type(trainer).__name__: type(trainer) is not Trainer and type(trainer).__module__.startswith("torchtitan."),
             "CUDA graphs": not config.training.disable_cuda_graphs,
             "CPU offloading": config.training.enable_cpu_offload,
         }

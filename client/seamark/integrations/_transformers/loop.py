@@ -27,7 +27,14 @@ from seamark._base.urls import is_url
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations._core.attaching import Unsupported, attaching, major_minor, missing_name, refuse, with_limits
+from seamark.integrations._core.attaching import (
+    Unsupported,
+    attaching,
+    major_minor,
+    missing_name,
+    refuse,
+    suspect_untested,
+)
 from seamark.integrations._core.attributes import Holder
 from seamark.integrations._core.trainer_adapter import TrainerAdapter, refused_together
 from seamark.integrations._deepspeed import deepspeed_engine
@@ -209,6 +216,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                         trainer.deepspeed, objects["schedule"], holders, frozen
                     )
                 name = self._name() if self._is_named else ""
+                suspect_untested(self._untested())
             adapter.begin(
                 name,
                 state.global_step,
@@ -402,17 +410,22 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             "DDP": isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel),
             "PEFT": hasattr(trainer.model, "peft_config"),
         }
-        untested = {
-            "this version": not OLDEST <= major_minor(transformers.__version__) <= NEWEST,
-            "quantized weights": getattr(trainer.model, "is_quantized", False),
-            "tensor or context parallelism": getattr(trainer.accelerator, "parallelism_config", None) is not None,
-            "training on generated text": hasattr(trainer, "generation_config"),
-        }
         if trainer.is_deepspeed_enabled:
             kinds[deepspeed_engine.name_of(trainer.deepspeed)] = True
-            untested |= deepspeed_engine.untested(trainer.deepspeed)
         name = ", ".join([f"transformers {transformers.__version__}", *(kind for kind, used in kinds.items() if used)])
-        return with_limits(f"{type(trainer).__name__} ({name})", untested)
+        return f"{type(trainer).__name__} ({name})"
+
+    def _untested(self) -> dict[str, object]:
+        trainer = self._trainer
+        untested: dict[str, object] = {
+            "this version of transformers": not OLDEST <= major_minor(transformers.__version__) <= NEWEST,
+            "quantized weights": getattr(trainer.model, "is_quantized", False),
+            "tensor or context parallelism": getattr(trainer.accelerator, "parallelism_config", None) is not None,
+            "generation with vLLM": getattr(trainer, "use_vllm", False),
+        }
+        if trainer.is_deepspeed_enabled:
+            untested |= deepspeed_engine.untested(trainer.deepspeed)
+        return untested
 
 
 class _Loader:
