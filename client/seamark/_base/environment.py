@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 
 from seamark._base.exceptions import MissingEnvironmentError
 
@@ -75,6 +76,8 @@ REQUIRE_RESUME = "SEAMARK_REQUIRE_RESUME"
 """Set by ``seamark run --require-resume``."""
 STOP_IF_DIFFERENT = "SEAMARK_STOP_IF_DIFFERENT"
 """Set by ``seamark run --stop-if-different``."""
+DRILL = "SEAMARK_DRILL"
+"""Set by ``seamark run --drill``, and by the coordinator for each start of the workers, to a `DrillStage`."""
 SAME_RUN = "SEAMARK_SAME_RUN"
 """The user sets it to resume a state whose fingerprint differs."""
 CHOSEN_THREADS = "SEAMARK_CHOSEN_THREADS"
@@ -193,6 +196,16 @@ def bucket_timeout(environ: Mapping[str, str]) -> float:
     with contextlib.suppress(ValueError):
         return parse_bucket_timeout(environ.get(BUCKET_TIMEOUT, ""))
     return DEFAULT_BUCKET_TIMEOUT
+
+
+class DrillStage(StrEnum):
+    """The values of `DRILL`. A coordinator of an earlier release, which would count a failure, leaves it at `ASKED`."""
+
+    ASKED = "asked"
+    DUE = "due"
+    RESUMED = "resumed"
+    """These workers replace those that the drill has ended."""
+    OVER = "over"
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,6 +79,16 @@ class Snapshots:
         self.has_replicas = self._asks = False
         self.holds: set[str] = set()
 
+    @property
+    def can_be_resumed(self) -> bool:
+        """Whether the hosts have room for snapshots, in memory that outlives the ranks."""
+        return self._memory.outlives and self._memory.has_room
+
+    @property
+    def confirmed_step(self) -> int:
+        """After `last_vote`, the step of the latest snapshot that all ranks have; -1 if there is none."""
+        return confirmed.step if (confirmed := self._memory.kept.confirmed) else -1
+
     def last_vote(self) -> Vote:
         """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
         vote = self.voting.result() if self.voting else None

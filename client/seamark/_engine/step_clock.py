@@ -16,6 +16,7 @@ from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
+from seamark._worker.drill_stage import follows_drill
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.state_settings import Overhead
 from seamark._worker.steps import STEPS
@@ -79,7 +80,7 @@ class StepClock:
     def count_restart(self, saved: tuple[Any, ...], source: str) -> None:
         """Counts the failure before this attempt, if there was one. ``saved`` is ``Metadata.failures``."""
         if (known := max(self.pacing.failures, Failures(*saved))) != Failures():
-            self.pacing.failures = known.after_restart(source)
+            self.pacing.failures = known if follows_drill() else known.after_restart(source)
             self.keep()
 
     def before_step(self, step: int, seconds: float) -> bool:

@@ -477,7 +477,7 @@ class TrainingRun:
             # A snapshot that comes anyway is saved a little early, which spares another one.
             interval *= 0.8 if self.snapshots.is_planned(self.step) else 1.0
             is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began, interval)
-        return Vote(disk_is_due=is_due, leaves=has_got_sigterm())
+        return Vote(disk_is_due=is_due, leaves=has_got_sigterm(), in_doubt=_is_in_doubt())
 
     def _last_vote(self) -> Vote:
         own, self._unread = self._unread, None

@@ -27,6 +27,7 @@ from typing import Any
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.pacing import LONG_STEP
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
+from seamark._resume.drill import prepare_drill
 from seamark._resume.duties import Duties, Duty
 from seamark._resume.pending_state import PendingState
 from seamark._resume.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
@@ -142,9 +143,12 @@ class Lifecycle:
         with explained():
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
             record.accept(run, state, built or {}, has_state=found is not None)
+            saved = metadata(found.state if found and isinstance(found.state, dict) else {})
+            if drill := prepare_drill(run, state, saved):
+                duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, duties, is_optional=self._on_give_up is not None)
             if found:
-                check(metadata(found.state if isinstance(found.state, dict) else {}), found.step)
+                check(saved, found.step)
                 self.pending = PendingState(found, state, run)
                 if run.continues_earlier_run:
                     record.name_earlier_run()

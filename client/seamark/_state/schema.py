@@ -153,6 +153,8 @@ class Metadata(TypedDict, total=False):
     """The fields of ``Failures``, by which a later job chooses its intervals."""
     longest_pause: float
     """The run's longest time without progress in seconds, by which a later job chooses its hang timeouts."""
+    has_drill: bool
+    """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 
     # --- of call.live ---
     seeds: tuple[Any, ...]

@@ -56,6 +56,8 @@ class TrackedState(LoopState):
 
     is_cut_short = False
     """Whether the script has left out the rest of an epoch because of a signal."""
+    has_drill = False
+    """As in ``Metadata``."""
 
     def __init__(
         self, given: Mapping[str, Any], position: Callable[[], PackedState], left_out: Collection[int] = ()
@@ -166,6 +168,8 @@ class TrackedState(LoopState):
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
         packed |= entries(longest_pause=PAUSES.longest)
+        if self.has_drill:
+            packed |= entries(has_drill=True)
         return self.unchanged.left_out_of(packed) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:

@@ -19,6 +19,7 @@ from typing import cast
 from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
+from seamark._worker.drill_stage import call_off_drill
 from seamark._worker.notices import abort_job, tell_user
 from seamark._worker.steps import STEPS
 
@@ -42,6 +43,7 @@ def tell_unprotected(text: str) -> None:
         abort_job(reason := f"--require-resume has stopped the job. Without that option, it would warn: {text}")
         raise RestartAbort(reason)
     tell_user(UNPROTECTED + text)
+    call_off_drill("the run is not protected")
 
 
 def contained(*passing: type[Exception]) -> AbstractContextManager[list[Exception], bool]:

@@ -139,6 +139,11 @@ def report_outage(error: str, earlier_state: str) -> None:
     hand_over(legacy.worker_report, save={"outage": _sendable(error), "earlier_state": _name(earlier_state)})
 
 
+def report_drill(*, rank: int = 0, step: int = 0, called_off: str = "") -> bool:
+    """Reports that this rank is about to kill itself, or why no rank will. Returns whether the report has arrived."""
+    return hand_over(legacy.worker_report, save={"drill_rank": rank, "step": step, "called_off": called_off})
+
+
 def _name(directory: str | Path | None) -> str:
     return _sendable(urls.absolute(directory)) if directory else ""
 

@@ -60,6 +60,7 @@ class _Calls:
         self.whole: UnwrappedCall | None = None
         """The call shared by loops that run outside any wrapped function."""
         self.loops: UnwrappedLoops | None = None
+        self.has_used_wrapper = False
 
 
 _process = _Calls()
@@ -101,6 +102,11 @@ def is_in_wrapped_function() -> bool:
     return bool(_process.running)
 
 
+def has_used_wrapper() -> bool:
+    """Whether a function of ``seamark.Wrapper`` has run, after which the agent replaces a dead worker by itself."""
+    return _process.has_used_wrapper
+
+
 @contextmanager
 def running(call: Call) -> Iterator[None]:
     """Within the block, `current_call` is this call."""
@@ -109,6 +115,7 @@ def running(call: Call) -> Iterator[None]:
     if _process.loops is not None:
         _process.loops.forget()
     _process.running.append(call)
+    _process.has_used_wrapper |= not isinstance(call, UnwrappedCall)
     try:
         yield
     finally:

@@ -35,6 +35,8 @@ NO_RANK_WORKS = "no rank makes progress"
 """Prefix of the cause text of a job-wide hang. The reporting rank is merely the last one, not the culprit."""
 BAD_STEP = "seamark.snapshots.verdicts.BadStep:"
 """Name of the exception that rolls all ranks back after a bad step, as it appears in a cause text."""
+A_DRILL = "drill: "
+"""Prefix of the cause text of the kill by ``seamark run --drill``."""
 PLANNED = frozenset({"joined", "left", "discarded"})
 """The cause kinds of planned restarts, which do not count as faults."""
 _PEER_IS_GONE = re.compile(r"gloo/transport.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
@@ -68,7 +70,12 @@ def bad_step_in(text: str) -> str:
     return text.partition("\n")[0].partition(BAD_STEP)[2].strip()
 
 
+def is_drill(cause: Cause) -> bool:
+    """Whether the cause is the kill by ``seamark run --drill``."""
+    return cause.kind == "injected" and cause.text.startswith(A_DRILL)
+
+
 def is_planned(failure: Failure) -> bool:
     """Whether an interruption was planned rather than a fault, such as a rank joining or leaving a draining host."""
     drains = failure.cause.kind == "node" and failure.detector not in (*LOST_NODE, CUT_OFF)
-    return failure.cause.kind in PLANNED or drains
+    return failure.cause.kind in PLANNED or drains or is_drill(failure.cause)

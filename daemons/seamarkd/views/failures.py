@@ -17,7 +17,7 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
 )
 from seamarkd.common.counts import counted
-from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_planned
+from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_drill, is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import outcome
 from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
@@ -30,7 +30,7 @@ def describe(failure: Failure) -> str:
     text = first_line(failure.cause.text)
     if is_bad_step(failure.cause):
         return f"{A_BAD_STEP}{bad_step_in(text)}"
-    if failure.cause.kind == "joined":
+    if failure.cause.kind == "joined" or is_drill(failure.cause):
         return text
     return f"{subject_of(failure)} {'leaves' if is_planned(failure) else failure.kind}: {text}"
 

@@ -52,6 +52,7 @@ class Vote(NamedTuple):
         other_step: the sum is 0 if all ranks are at the same step.
         needs_plan: the rank has new tensors, or less memory than planned.
         leaves: the rank received SIGTERM.
+        in_doubt: the rank takes no further snapshots, after an internal error or Ctrl-C.
         loop_ends: the rank's loop has ended.
         unchecked: the rank has not scanned its state for NaN and inf.
         not_finite: a weight or an optimizer tensor has a new NaN or inf.
@@ -74,6 +75,7 @@ class Vote(NamedTuple):
     other_step: int = 0
     needs_plan: int = 0
     leaves: int = 0
+    in_doubt: int = 0
     loop_ends: int = 0
     unchecked: int = 0
     not_finite: int = 0

@@ -284,6 +284,18 @@ class OutageReport(Part, frozen=True):
     earlier_state: Text = ""
 
 
+class DrillReport(Part, frozen=True):
+    """Reports that ``drill_rank`` is about to kill itself after ``step`` steps, or why the drill is ``called_off``.
+
+    With both a ``step`` and a reason, the rank withdraws its report, to which it got no answer. The report is sent like
+    a ``SaveReport``, and only to a coordinator that has offered the drill.
+    """
+
+    drill_rank: Count
+    step: Count = 0
+    called_off: Text = ""
+
+
 class SharedState(Message, frozen=True):
     """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
 

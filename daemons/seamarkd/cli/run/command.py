@@ -20,6 +20,7 @@ from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
     COMMAND,
+    DRILL,
     FROM_SCRATCH,
     JOB_SECRET,
     LEAVE_SLOW_HOSTS,
@@ -28,6 +29,7 @@ from seamark._base.environment import (
     SEPARATE_STDERR,
     STOP_IF_DIFFERENT,
     VERIFY_SEED,
+    DrillStage,
 )
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
@@ -88,6 +90,7 @@ def run(
     auto_resume: bool,
     require_resume: bool,
     stop_if_different: bool,
+    drill: bool,
     from_scratch: bool,
     leave_slow_hosts: float | None,
     name: str | None,
@@ -120,6 +123,7 @@ def run(
       seamark run --standalone --nproc-per-node 4 train.py --steps 1000
       seamark run --standalone --nproc-per-node 4 --auto-resume finetune.py      a Trainer, unchanged
       seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
+      seamark run --standalone --nproc-per-node 4 --auto-resume --drill train.py      see at once that it resumes
       seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
 
     \b
@@ -171,6 +175,8 @@ def run(
             return Follower(coordinator, attach, output, verbose=verbose).attach()
     if independent and policy != "replace":
         raise click.UsageError("--independent works only with --restart-policy replace")
+    if independent and drill:
+        raise click.UsageError("--drill restarts all ranks, and --independent never does: remove one of them")
     if script is None:
         raise click.UsageError("which SCRIPT? seamark run --help has examples")
     if standalone and _source("standalone") is ParameterSource.COMMANDLINE:
@@ -230,6 +236,8 @@ def run(
         variables[COMMAND] = "1"
     if require_resume:
         variables[REQUIRE_RESUME] = "1"
+    if drill:
+        variables[DRILL] = DrillStage.ASKED.value
     if stop_if_different:
         variables[STOP_IF_DIFFERENT] = "1"
     if auto_resume or require_resume:

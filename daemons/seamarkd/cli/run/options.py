@@ -106,6 +106,13 @@ _OPTIONS = (
         "continuing after a warning.",
     ),
     click.option(
+        "--drill",
+        is_flag=True,
+        help="With --auto-resume or seamark.track: kill one rank after about a dozen steps, print the pause and "
+        "whether the resumed run is the same, and train on. That happens once for a run, and counts as no "
+        "failure (docs/start/drill.md).",
+    ),
+    click.option(
         "--stop-if-different",
         is_flag=True,
         help="With --auto-resume or seamark.track: if a resumed run differs from its first pass, end the job with exit "

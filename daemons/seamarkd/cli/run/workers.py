@@ -20,6 +20,7 @@ from seamark._base.environment import (
     CHECKPOINT_DIR,
     CHOSEN_THREADS,
     COMMAND,
+    DRILL,
     FROM_SCRATCH,
     HOST_TIMEOUT,
     MIRROR_INTERFACE,
@@ -52,6 +53,7 @@ OF_OPTIONS = (
     AUTO_RESUME,
     REQUIRE_RESUME,
     STOP_IF_DIFFERENT,
+    DRILL,
     RESUME_STEP,
     FROM_SCRATCH,
 )

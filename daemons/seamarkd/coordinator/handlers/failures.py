@@ -16,9 +16,19 @@ from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, TERMINATE
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
+from seamarkd.coordinator.model.drill import Drill
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.fault_causes import first_cause, host_at_start, no_further
-from seamarkd.coordinator.model.job import Job, has_progressed, job_health, run_of, success, suspects_outage, unwrapped
+from seamarkd.coordinator.model.job import (
+    Job,
+    has_progressed,
+    is_in_drill,
+    job_health,
+    run_of,
+    success,
+    suspects_outage,
+    unwrapped,
+)
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
 from seamarkd.coordinator.model.restart_limits import LONG_RUN
@@ -72,6 +82,8 @@ class Failures:
             node = next(slot.node for slot in job.slots if slot.member == report.member)
             return self.node_lost(now, job, node, drains=report.drains)
         job.failed.add(report.member)
+        if job.drill is not None and is_in_drill(job):
+            return self._restart_after_drill(now, job, job.drill)
         job.hangs = job.hangs or bool(report.hang)
         # The same error of a GPU at two starts is no mistake of the script, if there are other hosts to try.
         may_be_the_host = len(self._cluster.nodes) > 1 and sign_in_exit(report)
@@ -79,6 +91,13 @@ class Failures:
             return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
         why = f"a bad step: {bad_step}" if (bad_step := bad_step_in(how)) else f"rank {rank} {how}"
         return self._apply_policy(now, job, "worker-failed", why, asked=report.status in TERMINATED)
+
+    def _restart_after_drill(self, now: float, job: Job, drill: Drill) -> list[Effect]:
+        """Restarts all workers as after a kill, under any policy and without a charge."""
+        job.progress.excuse(now, run_of(job, 0))
+        # The rank has completed steps, although its agent may not have reported them yet.
+        job.last_step_at = now
+        return self._lifecycle.restart(now, job, f"{drill.text}; all workers are restarted", after_fault=True)
 
     def loop_hangs(self, now: float, job: Job, why: str) -> list[Effect]:
         """Restarts all workers after a hang outside the wrapper, where an in-process restart is not possible."""

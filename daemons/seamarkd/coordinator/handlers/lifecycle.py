@@ -37,6 +37,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.spares import give_up
 from seamarkd.coordinator.model import outages
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
+from seamarkd.coordinator.model.drill import ENDED_FIRST, is_awaited
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import count_fault, no_further, with_findings
 from seamarkd.coordinator.model.gpus import assign
@@ -57,6 +58,7 @@ from seamarkd.coordinator.model.job import (
 )
 from seamarkd.coordinator.model.links import connected
 from seamarkd.coordinator.model.node_states import begins_fault
+from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.placement import fill, place, waits_for
 from seamarkd.coordinator.model.policy import decide
 from seamarkd.coordinator.model.queue import free_in_turn, in_order
@@ -540,6 +542,8 @@ class Lifecycle:
         self._cluster.counts.endings[job.outcome] += 1
         job.copying_since = now if job.books else -1.0
         job.sentence = job.result
+        if is_awaited(job.spec, job.drill):
+            add_note(job.notes, ENDED_FIRST)
         # Its leases have ended, even if no worker said so.
         job.datasets = [replace(dataset, leased=0) for dataset in dataset_status(job)]
         saved, ended = persist(job), ToLighthouse(JobEnded(job.spec.name, job.submission))

@@ -49,7 +49,7 @@ from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import cause_of, count_fault, kind_of
 from seamarkd.coordinator.model.interruptions import as_event, causes_in_process
-from seamarkd.coordinator.model.job import Job, run_of, slots_by_node
+from seamarkd.coordinator.model.job import Job, is_in_drill, run_of, slots_by_node
 from seamarkd.coordinator.model.links import explained
 from seamarkd.coordinator.model.node_states import begins_fault
 from seamarkd.coordinator.model.restart_limits import Fault
@@ -238,7 +238,7 @@ class LighthouseEvents:
             released += self._stores.check(now, job)
         if released:
             job.bad_batch_in = failure.iteration
-        if job.state in ("STARTING", "RUNNING"):
+        if job.state in ("STARTING", "RUNNING") and not is_in_drill(job):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
             job.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
             if is_bad_step(failure.cause):

@@ -16,6 +16,7 @@ from seamark.protocol.messages import (
     ON_OTHER_HOST,
     AbortJob,
     Acknowledged,
+    DrillReport,
     JobProgress,
     OutageReport,
     SaveReport,
@@ -36,12 +37,14 @@ from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
+from seamarkd.coordinator.model.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.job import (
     Job,
     Process,
     has_slot,
     has_trained,
+    is_in_drill,
     open_outage,
     outage_timeout_of,
     run_of,
@@ -143,8 +146,8 @@ class WorkerReports:
         if (outage := open_outage(job, now)) and now < outage.deadline and is_unplaced(report) and not report.hang:
             # This rank has lost its peer, which the restart may end before it can report the outage again.
             job.outage_errors.setdefault(report.member, "")
-        # During an outage, the exits of a rank's peers and a failing check of the storage say nothing about a host.
-        judged = [] if suspects_outage(job) else self._quarantine.exited(now, job, report)
+        # In an outage or a drill, the exits of a rank's peers and a failing check of storage say nothing about a host.
+        judged = [] if suspects_outage(job) or is_in_drill(job) else self._quarantine.exited(now, job, report)
         node = next(slot.node for slot in job.slots if slot.member == report.member)
         leaves = report.status != 0 and self._quarantine.excuses(now, job, node)
         if job.state == "RESTARTING":
@@ -250,6 +253,8 @@ class WorkerReports:
             return self._quarantine.reported(now, job, report)
         if not report.version and _take_outage(job, report):
             return []
+        if not report.version and _take_drill(job, report):
+            return [persist(job), *self._cluster.notify_followers(job)]
         if report.notice or (report.text and not report.version):
             is_new = add_note(job.notes, report.notice) if report.notice else _take_save(now, job, report)
             return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
@@ -295,6 +300,24 @@ def _take_outage(job: Job, message: SharedState) -> bool:
         job.outage_errors[message.member] = report.outage
         if report.earlier_state:
             job.earlier_state, job.tracked = report.earlier_state, True
+    return True
+
+
+def _take_drill(job: Job, message: SharedState) -> bool:
+    """Records a ``DrillReport`` given as JSON. Returns whether the message is one."""
+    try:
+        report = msgspec.json.decode(message.text, type=DrillReport)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    if not _is_running(job, message):
+        return True
+    if not report.called_off:
+        node = job.processes[message.member].node
+        job.drill = Drill(job.generation, message.member, message.incarnation, report.drill_rank, node, report.step)
+        job.tracked = True
+    elif job.drill is None or 0 < report.step == job.drill.step:
+        job.drill = Drill()
+        add_note(job.notes, NO_DRILL + report.called_off)
     return True
 
 

@@ -28,9 +28,10 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause, repeated_steps
 from seamarkd.coordinator.model.accounting import is_fault
+from seamarkd.coordinator.model.drill import with_stage
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
 from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
-from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.job import Job, as_drill, slots_by_node
 from seamarkd.coordinator.model.links import Link
 from seamarkd.coordinator.model.node_states import NO_FAULTS
 from seamarkd.coordinator.model.quarantine import Trial
@@ -243,6 +244,7 @@ class Cluster:
 
     def add_failure(self, now: float, job: Job, event: FailureEvent, *, alone: bool) -> bool:
         """Adds a failure to the job's incidents (see ``IncidentLog.failed``), and counts it. False if it is known."""
+        event = replace(event, failure=as_drill(job, event.failure))
         if not job.incidents.failed(event, alone=alone):
             return False
         self.counts.failed(job.incidents.incidents[-1], event.failure)
@@ -284,7 +286,7 @@ class Cluster:
             join_timeout=job.spec.join_timeout,
             start_timeout=job.spec.start_timeout,
             allowance=job.budget.remaining,
-            spec=job.spec,
+            spec=with_stage(job.spec, job.drill, job.generation),
             running=job.state == "RUNNING",
             state=job.state_text,
             store_node=job.store_node,

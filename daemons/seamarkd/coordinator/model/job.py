@@ -30,6 +30,7 @@ from seamarkd.common.counts import counted
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.common.last_lines import GOES_ON
+from seamarkd.coordinator.model.drill import Drill
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.outages import Outage, is_brief
@@ -135,6 +136,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     last_step_date: float = -1.0
     commits_steps: bool = False
     suspected_nodes: dict[str, float] = {}
+    drill: Drill | None = None
 
 
 class Process(Struct):
@@ -259,6 +261,8 @@ class Job(Struct):
     interruption: Failure | None = None
     """Why all workers are being restarted, until that has its incident (``interruptions.py``)."""
     restarted_because: str = ""
+    drill: Drill | None = None
+    """The drill of ``--drill``, once it has begun or was called off."""
     checkpoint: int = 0
     wrapped: bool = False
     tracked: bool = False
@@ -559,6 +563,26 @@ def open_outage(job: Job, now: float) -> Outage | None:
 def suspects_outage(job: Job) -> bool:
     """Whether a rank of this generation has reported an outage, and the job is one that waits for outages."""
     return bool(job.outage_errors) and has_trained(job) and outage_timeout_of(job) > 0
+
+
+def is_in_drill(job: Job) -> bool:
+    """Whether the drill ends the job's current workers."""
+    return job.drill is not None and job.drill.generation == job.generation
+
+
+def as_drill(job: Job, failure: Failure) -> Failure:
+    """Returns the drill in place of the exit of a worker that it has ended, and any other failure unchanged.
+
+    The peers of the killed rank may exit with any error, or crash.
+    """
+    drill = job.drill
+    if drill is None or drill.generation is None or failure.cause.kind not in ("exit", "signal"):
+        return failure
+    # The lighthouse's event may be slower than the restart.
+    ended = {drill.incarnation, *(report.incarnation for report in job.incidents.exits(drill.generation))}
+    if is_in_drill(job):
+        ended |= {process.incarnation for process in job.processes.values()}
+    return drill.in_place_of(failure) if failure.incarnation in ended else failure
 
 
 def run_of(job: Job, iteration: int) -> Run:
