@@ -95,6 +95,14 @@ groups:
           summary: "A fault would cost job {{ $labels.job_name }} more steps than it should."
           runbook: "seamark status says whether its snapshots, their copies or its saves have stopped, and why."
 
+      - alert: SeamarkResumeDiffers
+        expr: increase(seamark_resume_checks_total{outcome="differs"}[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A resumed run has differed from its first pass in the last hour."
+          runbook: "seamark report names the job. seamark why JOB has the first step that differs, and the suspects."
+
       - alert: SeamarkJobFailed
         expr: increase(seamark_ended_jobs_total{outcome="failed"}[10m]) > 0
         labels:

@@ -95,6 +95,8 @@ tests:
         values: 1+0x60
       - series: seamark_ended_jobs_total{job="seamark-coordinator", outcome="failed"}
         values: 0+0x55 1+0x5
+      - series: seamark_resume_checks_total{job="seamark-coordinator", outcome="differs"}
+        values: 0+0x55 1+0x5
       - series: seamark_faults_total{job="seamark-coordinator", cause="signal"}
         values: 0+1x60
       - series: seamark_recovery_seconds_sum{job="seamark-coordinator"}
@@ -128,6 +130,7 @@ tests:
           - {labels: '{alertname="SeamarkJobWaits"}', value: 1}
           - {labels: '{alertname="SeamarkJobStandsStill"}', value: 1}
           - {labels: '{alertname="SeamarkProtectionDropped"}', value: 1}
+          - {labels: '{alertname="SeamarkResumeDiffers"}', value: 1}
           - {labels: '{alertname="SeamarkJobFailed"}', value: 1}
           - {labels: '{alertname="SeamarkManyFaults"}', value: 1}
           - {labels: '{alertname="SeamarkSlowRecovery"}', value: 1}

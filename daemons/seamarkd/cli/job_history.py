@@ -14,12 +14,13 @@ import msgspec
 from seamark._objects.locations import any_store
 from seamark._objects.mount import Mount
 from seamark._objects.store import ObjectStore
-from seamark.protocol.messages import FaultCost, Incident
+from seamark.protocol.messages import FaultCost, Incident, ResumeCheck
 from seamarkd.config.directories import standalone_directory
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.accounts import Accounts
+from seamarkd.views.checks import first_difference
 from seamarkd.views.text import date_and_time
 
 FOLDER = "_seamark.jobs"
@@ -34,6 +35,9 @@ class PastJob(msgspec.Struct):
         run: identifies the run, and is shared by all jobs of the same command.
         id: identifies the job, and is shared by all of its files.
         result: how the job ended; empty if it was still running.
+        checks: the latest verdicts on the job's resumes, and its first difference.
+        continues_from: the step at which the job has resumed the state of an earlier one; 0 if it has not.
+        protected_step: its last step under ``--auto-resume`` or ``track``; 0 if there is none, or it is not known.
     """
 
     run: str
@@ -48,6 +52,9 @@ class PastJob(msgspec.Struct):
     incidents: list[Incident]
     dates: dict[int, float]
     accounts: Accounts
+    checks: list[ResumeCheck] = []
+    continues_from: int = 0
+    protected_step: int = 0
 
     def summary(self, *, is_last: bool) -> str:
         """Describes where and when the job ran, and how it ended."""
@@ -106,12 +113,29 @@ def write(store: ObjectStore, job: PastJob) -> None:
 
 def before(name: str, jobs: list[PastJob]) -> list[PastJob]:
     """Returns the earlier jobs of the run that was resumed by the latest job called ``name``."""
+    own = next((job for job in reversed(jobs) if job.name == name), None)
+    return unfinished([job for job in jobs[: jobs.index(own)] if job.run == own.run]) if own else []
+
+
+def unfinished(jobs: list[PastJob]) -> list[PastJob]:
+    """Returns those jobs of one command that follow the last one which has finished its run."""
     earlier: list[PastJob] = []
-    if own := next((job for job in reversed(jobs) if job.name == name), None):
-        for job in jobs[: jobs.index(own)]:
-            if job.run == own.run:
-                earlier = [] if job.has_finished_run else [*earlier, job]
+    for job in jobs:
+        earlier = [] if job.has_finished_run else [*earlier, job]
     return earlier
+
+
+def inherited_difference(earlier: list[PastJob], step: int) -> str:
+    """Describes a difference that is part of the state which the ``earlier`` jobs of a run have saved at ``step``.
+
+    Returns an empty string if there is none, for example because the state is from before the resume that differed.
+    """
+    for job in reversed(earlier):
+        if (check := first_difference(job.checks)) and check.verdict.resumed_from < step:
+            return f"in the earlier job {job.name}, {check.verdict.text}"
+        if job.protected_step:
+            step = min(step, job.continues_from)
+    return ""
 
 
 def add_accounts(accounts: Accounts, jobs: list[PastJob]) -> None:

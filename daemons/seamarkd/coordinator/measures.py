@@ -77,6 +77,7 @@ def _each_job(jobs: list[Job], now: float) -> Reading:
         "seamark_job_protection_dropped": {
             name: float(bool(one.dropped or unsaved(shown[name].disks))) for name, one in safe.items()
         },
+        "seamark_job_resume_differs": {name: float(job.checks.difference is not None) for name, job in shown.items()},
         "seamark_job_waiting_seconds": {
             name: max(0.0, now - job.waiting_since) if job.waiting_since >= 0 else 0.0 for name, job in shown.items()
         },
@@ -99,6 +100,7 @@ def _history(coordinator: Coordinator) -> Reading:
         "seamark_restarts_total": {"function": counts.function_restarts, "processes": counts.process_restarts},
         "seamark_faults_total": dict(counts.faults),
         "seamark_repeated_steps_total": counts.repeated_steps,
+        "seamark_resume_checks_total": {outcome.replace(" ", "_"): count for outcome, count in counts.verdicts.items()},
         "seamark_recovery_seconds": counts.recoveries.read(),
         "seamark_database_writable": float(not coordinator.cluster.trouble),
         "seamark_database_errors_total": counts.failed_commits,

@@ -90,6 +90,11 @@ COORDINATOR = (
         "Time from the last step before a fault, or else from the fault, until the ranks have done their next step.",
     ),
     _counter("seamark_repeated_steps_total", "Finished steps that were computed again after faults"),
+    _counter(
+        "seamark_resume_checks_total",
+        "Checks of resumes, by outcome (identical, close, differs or not_checked),",
+        "outcome",
+    ),
     _gauge("seamark_shards", "Shards of the running jobs by state.", "state"),
     _gauge("seamark_database_writable", "1 if the database can be written, 0 if no new job is accepted."),
     _counter("seamark_database_errors_total", "Transactions of the database that failed"),
@@ -114,6 +119,7 @@ COORDINATOR = (
     _gauge("seamark_job_snapshot_ratio", "Share of the job's time that snapshots take.", "job_name"),
     _gauge("seamark_job_spare_warm", "1 if a free node has imported the job's modules.", "job_name"),
     _gauge("seamark_job_protection_dropped", "1 if snapshots or saves have stopped, or lack memory.", "job_name"),
+    _gauge("seamark_job_resume_differs", "1 if any resume of the job has differed from its first pass.", "job_name"),
     _gauge("seamark_job_waiting_seconds", "Time for which ranks of the job have waited for a quorum.", "job_name"),
     REJECTED,
 )

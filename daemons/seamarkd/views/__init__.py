@@ -2,6 +2,7 @@
 
 status     the cluster's problems, and a record for each daemon, node, job and rank
 failures   descriptions of failures and other events
+checks     descriptions of the verdicts on a job's resumes
 pace       descriptions of a slow job and its straggler rank
 accounts   totals of job time and of the cost of failures
 text       formats dates and durations, and removes control characters from untrusted text

@@ -65,6 +65,7 @@ class Group(Struct):
         unknown_steps: whether the repeated steps of some faults are not known.
         causes, hosts: the faults by cause and by host.
         latest: Unix time of the latest fault; 0 if there is none.
+        verdicts: the verdicts on resumes by outcome. They are not known by host or cause.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Group(Struct):
     causes: Counter[str] = field(default_factory=Counter)
     hosts: Counter[str] = field(default_factory=Counter)
     latest: float = 0.0
+    verdicts: Counter[str] = field(default_factory=Counter)
 
     @property
     def time(self) -> float:
@@ -130,6 +132,7 @@ def _group(groups: dict[str, Group], name: str) -> Group:
 
 def _add_time(group: Group, time: JobTime) -> None:
     group.queued += time.queued
+    group.verdicts.update(time.verdicts)
     for name in CLASSES:
         group.seconds[name] += getattr(time, name)
 

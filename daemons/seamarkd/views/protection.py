@@ -8,6 +8,7 @@ from itertools import compress
 from seamark._base.urls import is_url
 from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
 from seamarkd.common.counts import counted
+from seamarkd.views.checks import difference_of
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
 from seamarkd.views.text import duration, time_of_day
 
@@ -72,7 +73,7 @@ def describe_wait(wait: Wait, now: float) -> str:
 
 def warnings(job: JobStatus) -> dict[str, str]:
     """Returns the warnings about a running job. Each key stays the same when the numbers in its text change."""
-    found = {}
+    found = {"differs": difference} if (difference := difference_of(job)) else {}
     if job.protection is not None and job.protection.dropped:
         found[job.protection.dropped] = job.protection.dropped
     if job.wait is not None:

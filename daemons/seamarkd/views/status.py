@@ -32,6 +32,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line, workers_called
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
+from seamarkd.views.checks import counts_line, difference_of
 from seamarkd.views.pace import describe_slowness, has_changed
 from seamarkd.views.protection import warnings
 from seamarkd.views.text import date_and_time, duration, user_name
@@ -432,6 +433,8 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
         problem = job_problem(job, sentence, len(details.finished))
         if problem:
             report.add("problem", problem, job.job)
+        if job.state in ENDED and (difference := difference_of(job)):
+            report.add("note", f"job {job.job}: {difference}", job.job)
         guest = coordinator.users.get(job.job)
         user = user_name(guest_id(guest)) if guest else details.user
         report.jobs.append(JobRow(job, details, user, sentence, bad=bool(problem)))
@@ -441,8 +444,12 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
         for warning in warnings(job).values():
             report.add("warning", f"job {job.job}: {warning}", job.job)
         for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
+            if note == difference_of(job):
+                continue
             text = f"job {job.job}: {without_whole_list(note)}"
             report.add("warning" if note.startswith(UNPROTECTED) else "note", text, job.job)
+        if job.checks and job.checks.counts:
+            report.add("remark", f"job {job.job}: {counts_line(job.checks.counts)}", job.job)
         if job.slowness and not has_changed(job.slowness):
             report.add("remark", f"job {job.job}: {describe_slowness(job.slowness)}", job.job)
         finished = set(coordinator.details.get(job.job, JobDetails()).finished)

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from seamark.protocol.messages import Incident, JobStatus, MemberStatus, Pace
+from seamark.protocol.messages import DIFFERS, NOT_CHECKED, Incident, JobStatus, MemberStatus, Pace, ResumeCheck
 from seamarkd.common.detectors import is_bad_step, is_planned
 from seamarkd.common.jobs import FAILED_STATES, first_line
 from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
+from seamarkd.views.checks import counts_line, notes_of, suspect_lines
 from seamarkd.views.failures import describe, first_check, further_failures, subject_of, what_followed
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
 from seamarkd.views.protection import fault_cost, protection_facts, warnings
 from seamarkd.views.status import rank_row, worst_first
 from seamarkd.views.text import step_text
+from seamarkd.web.loss_chart import LossChart, job_chart, resume_chart
 from seamarkd.web.step_chart import Chart, Event, risk_chart, step_chart
 from seamarkd.web.tones import Tone, tone_of
 
@@ -57,6 +59,15 @@ class IncidentView(NamedTuple):
     phases: list[Phase]
 
 
+class CheckView(NamedTuple):
+    """The verdict on one resume, with the chart of the compared steps."""
+
+    check: ResumeCheck
+    tone: Tone
+    suspects: list[str]
+    chart: LossChart | None
+
+
 class RankLine(NamedTuple):
     """A rank in the list of ranks."""
 
@@ -96,6 +107,11 @@ class JobView(NamedTuple):
     """The job's warnings, including one for a rank that has always been slower than the others."""
     fault_cost: str
     protection: list[tuple[str, str]]
+    notes: list[str]
+    losses: LossChart | None
+    checks: list[CheckView]
+    """The verdicts on the job's resumes, newest first."""
+    counts: str
 
 
 def job_view(
@@ -130,6 +146,7 @@ def job_view(
         return (dates or {}).get(incident.number) or unix_time(incident.failures[0].published_at)
 
     events = _events(pace, [(date(incident), incident) for incident in incidents]) if pace else []
+    checks = pace.checks if pace else []
     uneven = [describe_slowness(slowness)] if slowness and not has_changed(slowness) else []
     return JobView(
         status=status,
@@ -152,7 +169,17 @@ def job_view(
         warnings=[*warnings(status).values(), *uneven],
         fault_cost=fault_cost(status),
         protection=protection_facts(status),
+        notes=notes_of(status),
+        losses=job_chart(pace.losses, [check.verdict for check in checks]) if pace else None,
+        checks=[_check(check) for check in reversed(checks)],
+        counts=counts_line(status.checks.counts) if status.checks else "",
     )
+
+
+def _check(check: ResumeCheck) -> CheckView:
+    verdict = check.verdict
+    tone: Tone = "bad" if verdict.outcome == DIFFERS else "quiet" if verdict.outcome == NOT_CHECKED else "good"
+    return CheckView(check, tone, suspect_lines(verdict), resume_chart(verdict))
 
 
 def _events(pace: Pace, incidents: list[tuple[float | None, Incident]]) -> list[Event]:

@@ -6,6 +6,7 @@ from typing import Literal, TypeAlias
 
 from seamark.protocol.messages import JobStatus
 from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.views.checks import difference_of
 from seamarkd.views.protection import warnings
 from seamarkd.views.status import job_problem
 
@@ -17,7 +18,7 @@ TONES: tuple[Tone, ...] = ("bad", "warn", "good", "quiet")
 def tone_of(job: JobStatus, sentence: str, finished: int) -> Tone:
     """Returns the severity of a job's state. ``finished`` is the number of ranks that have finished."""
     if job.state in ENDED:
-        return "bad" if job.state in FAILED_STATES else "quiet"
+        return "bad" if job.state in FAILED_STATES else "warn" if difference_of(job) else "quiet"
     if job.state == "PENDING":
         return "warn"
     if job_problem(job, sentence, finished):

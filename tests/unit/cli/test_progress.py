@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Incident, Stamps
-from seamarkd.cli.run.progress import MAX_REQUESTS, SLOW, Events, Recoveries, recovery_line
+from seamark.protocol.messages import DIFFERS, IDENTICAL, CheckSummary, Incident, ResumeCheck, ResumeVerdict, Stamps
+from seamarkd.cli.run.progress import MAX_REQUESTS, SLOW, VERDICT_WAIT, Events, Recoveries, Verdicts, recovery_line
 from support.statuses import job
 
 RUNS = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
@@ -61,7 +61,7 @@ def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
     recoveries.observe(replace(RUNS, step=81, running_for=200.0, incidents=1))
     assert recoveries.should_ask()
     assert recoveries.lines([incident(first_step=-1.0)]) == []
-    assert recoveries.lines([incident()]) == [recovery_line(incident(), 0.5)]
+    assert [one.line for one in recoveries.lines([incident()])] == [recovery_line(incident(), 0.5)]
     assert (recoveries.lines([incident()]), recoveries.is_pending) == ([], False)
 
 
@@ -76,3 +76,89 @@ def test_an_attached_command_skips_earlier_restarts_and_stops_asking():
 
 def test_steps_that_only_the_coordinator_has_counted_are_a_lower_bound():
     assert recovery_line(replace(incident(repeated_steps=-1), last_step=90), 0.0).endswith("at least 10 repeated steps")
+
+
+def test_a_recovery_is_asked_for_even_if_all_requests_came_too_soon():
+    recoveries = Recoveries()
+    recoveries.observe(RUNS)
+    for step in range(2 * MAX_REQUESTS):
+        recoveries.observe(replace(RUNS, incidents=1, step=step))
+        recoveries.should_ask()
+    recoveries.observe(replace(RUNS, incidents=1, step=step, recovered=1))
+    assert recoveries.should_ask()
+
+
+class Terminal:
+    """The lines about the resumes of a job with checks, without its name."""
+
+    def __init__(self, **changes):
+        self.recoveries, self.verdicts, self.now, self.lines = Recoveries(), Verdicts(), 0.0, []
+        self.status, self.incidents = replace(RUNS, checks=CheckSummary()), []
+        self.hear(**changes)
+
+    def hear(self, **changes):
+        self.status = replace(self.status, **changes)
+        self.recoveries.observe(self.status)
+        self.verdicts.observe(self.status, self.now)
+        if self.recoveries.should_ask() or self.status.state == "SUCCEEDED":
+            self.verdicts.hold(self.recoveries.lines(self.incidents), self.now)
+        due = self.verdicts.due(self.status, self.recoveries.reported, self.now)
+        self.lines += [line.plain.removeprefix(f"{RUNS.job}  ") for line in due]
+
+    def happen(self, event):
+        number, latest = len(self.incidents), self.status.checks.latest if self.status.checks else []
+        if event == "kill":
+            self.incidents.append(incident(number + 1, first_step=-1.0, repeated_steps=0))
+            self.hear(incidents=number + 1)
+        elif event == "step":
+            self.incidents[-1] = incident(number, repeated_steps=0)
+            self.hear(recovered=number)
+        elif event == "wait":
+            self.now += VERDICT_WAIT
+            self.hear()
+        elif event == "end":
+            self.hear(state="SUCCEEDED")
+        else:
+            verdict = ResumeVerdict(80, DIFFERS if event == "other" else IDENTICAL, event)
+            self.hear(checks=CheckSummary(latest=[*latest, ResumeCheck(len(latest) + 1, number, 0.0, verdict)]))
+
+
+RESUMED, LOST = "resumed from step 80", "resumed from step 80; lost 2.0 s"
+
+
+@pytest.mark.parametrize(
+    ("events", "lines"),
+    [
+        ("kill step", []),
+        ("kill step same", [f"{LOST}; same"]),
+        ("kill same wait wait step", [f"{LOST}; same"]),
+        ("kill step wait same wait end", [LOST, f"{RESUMED}; same"]),
+        ("kill step other wait end", [LOST, "warning: other"]),
+        ("kill other wait", ["warning: other"]),
+        ("kill step same second", [f"{LOST}; same", f"{RESUMED}; second"]),
+        ("kill step kill", [LOST]),
+        ("kill same kill step second", [f"{RESUMED}; same", f"{LOST}; second"]),
+        ("kill step end", [LOST]),
+        ("kill end", [RESUMED]),
+        ("kill same end", [f"{RESUMED}; same"]),
+        ("same wait end", [f"{RESUMED}; same"]),
+    ],
+)
+def test_each_verdict_is_printed_once_and_in_the_line_of_its_resume_if_it_comes_soon(events, lines):
+    terminal = Terminal()
+    for event in events.split():
+        terminal.happen(event)
+    assert terminal.lines == lines
+
+
+def test_the_line_of_a_job_without_checks_does_not_wait():
+    terminal = Terminal(checks=None)
+    terminal.happen("kill")
+    terminal.happen("step")
+    assert terminal.lines == [LOST]
+
+
+def test_an_attached_command_skips_earlier_verdicts():
+    terminal = Terminal(checks=CheckSummary(latest=[ResumeCheck(1, 0, 0.0, ResumeVerdict(5, IDENTICAL, "old"))]))
+    terminal.happen("same")
+    assert terminal.lines == [f"{RESUMED}; same"]

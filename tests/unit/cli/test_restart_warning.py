@@ -34,3 +34,8 @@ def test_only_the_first_restart_of_a_script_without_the_wrapper_gives_a_warning(
 ) -> None:
     warning = RestartWarning()
     assert [name for name in history.split() if warning.take(STATUSES[name])] == warns_at
+
+
+def test_a_failure_in_the_setup_of_a_run_that_was_protected_gives_no_warning() -> None:
+    warning = RestartWarning(was_protected=lambda: True)
+    assert [warning.take(status) for status in (PLAIN, FAILED, AGAIN)] == ["", "", ""]

@@ -202,7 +202,7 @@ def test_the_number_of_series_is_limited() -> None:
     assert (len(per_job), len(problems)) == (JOBS_SHOWN, NODES_SHOWN)
     assert reading["seamark_running_ranks"] == 300, "the sums have all jobs"
     series = sum(len(value) if isinstance(value, dict) else 1 for value in reading.values())
-    assert series < 5 * JOBS_SHOWN + NODES_SHOWN + 70
+    assert series < 6 * JOBS_SHOWN + NODES_SHOWN + 70
 
 
 def test_the_lighthouse_metrics_report_late_heartbeats() -> None:

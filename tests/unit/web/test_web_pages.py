@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from starlette.requests import Request
 
 from seamark.protocol.messages import (
+    DIFFERS,
     ELSEWHERE,
     Cause,
+    CheckSummary,
     CoordinatorStatus,
     CurvePoint,
     Failure,
@@ -35,8 +37,11 @@ from seamark.protocol.messages import (
     NodeStatus,
     Pace,
     Protection,
+    ResumeCheck,
+    ResumeVerdict,
     Slowness,
     Stamps,
+    StepLoss,
     Wait,
 )
 from seamarkd.views.accounts import CLASSES, Accounts
@@ -260,6 +265,19 @@ def test_a_hang_shows_where_each_rank_was() -> None:
     view = job_view(job(), [incident(text, "hang")], [], lambda _: None)
     html = whole_page("job.html", {"view": view, "job": "train"})
     assert "rank 2 was in train.py:41 in load" in html
+
+
+def test_a_job_shows_its_losses_and_a_difference_with_its_suspects() -> None:
+    before, again = (StepLoss(11, 0.9), StepLoss(12, 0.8)), (StepLoss(11, 0.9), StepLoss(12, 0.5))
+    verdict = ResumeVerdict(10, DIFFERS, "it differs", differs_at=12, suspects=(EVIL,), before=before, again=again)
+    check = ResumeCheck(1, 1, NOW, verdict)
+    status = replace(job(), notes=[verdict.text], checks=CheckSummary({DIFFERS: 1}, [check], check))
+    pace = Pace(0, "train", "", [], [], {}, losses=[*before, *again], checks=[check])
+    view = job_view(status, [], [], lambda _: None, pace=pace)
+    Balanced(html := whole_page("job.html", {"view": view, "job": "train"}))
+    assert (view.tone, view.warnings, view.notes) == ("warn", ["it differs"], [])
+    assert (html.count('<polyline class="again"'), EVIL in html) == (2, False)
+    assert all(words in text_of(html) for words in ("Resumes: 1 different", "suspects: ", "first difference"))
 
 
 def test_a_job_shows_its_step_time_with_faults_and_moves_and_the_awaited_rank_first() -> None:

@@ -27,6 +27,7 @@ class JobTime(Part, frozen=True):
         repeating: the ranks computed steps again that a fault had undone.
         recovering: from a fault until all ranks computed again.
         waiting: ranks waited for a node, or for other ranks to finish.
+        verdicts: the number of verdicts on resumes, by outcome.
     """
 
     job: Name
@@ -41,6 +42,7 @@ class JobTime(Part, frozen=True):
     repeating: Seconds = 0.0
     recovering: Seconds = 0.0
     waiting: Seconds = 0.0
+    verdicts: dict[str, int] = {}
 
 
 class FaultCost(Part, frozen=True):
@@ -60,6 +62,7 @@ class FaultCost(Part, frozen=True):
         step: the finished steps in that state; -1 if unknown.
         pause: seconds from the last step before the fault to the first one after it; 0 if unknown.
         is_planned: nothing has failed, as in a drain.
+        verdict: the outcome of the check of the resume that followed; empty if there is none.
     """
 
     job: Name
@@ -77,6 +80,7 @@ class FaultCost(Part, frozen=True):
     step: Annotated[int, Meta(ge=-1)] = -1
     pause: Seconds = 0.0
     is_planned: bool = False
+    verdict: Short = ""
 
 
 class ReportRequest(Message, frozen=True):

@@ -21,6 +21,7 @@ from seamark.protocol.messages.base import (
     Short,
     Text,
 )
+from seamark.protocol.messages.checks import CheckSummary, ResumeCheck
 from seamark.protocol.messages.events import Failure, GroupStatus
 from seamark.protocol.messages.jobs import JobSpec
 from seamark.protocol.messages.pace import Slowness
@@ -111,6 +112,10 @@ class JobStatus(Message, frozen=True):
     """Each worker is a command that starts the ranks of its node."""
     wait: Wait | None = None
     """The stalled ranks or silent hosts that the running job waits for."""
+    checks: CheckSummary | None = None
+    """The verdicts on the job's resumes; None if the job has no loop that is checked, or the coordinator is older."""
+    recovered: Count = 0
+    """The number of the latest incident after which a rank has completed a step."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]
@@ -232,9 +237,12 @@ class Incidents(Message, frozen=True):
     incidents: list[Incident]
     dates: list[Moment] = []
     """Unix time of each incident; -1 if unknown."""
+    checks: list[ResumeCheck] = []
+    """The latest verdicts on the job's resumes and its first difference, oldest first."""
 
     def for_first_release(self) -> Self:
-        return replace(self, dates=[], incidents=[incident.for_first_release() for incident in self.incidents])
+        incidents = [incident.for_first_release() for incident in self.incidents]
+        return replace(self, dates=[], checks=[], incidents=incidents)
 
 
 class StatusRequest(Message, frozen=True):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from seamark.protocol.messages.base import Count, Duration, Message, Moment, Name, Part, Short, Text
+from seamark.protocol.messages.checks import ResumeCheck
+from seamark.protocol.messages.verdicts import StepLoss
 
 
 class StepTime(Part, frozen=True, array_like=True):
@@ -68,6 +70,8 @@ class Pace(Message, frozen=True):
         at_risk: by place of ``Protection.kept``, the finished steps that were not there yet.
         snapshot: the snapshot overhead per step, in seconds.
         warm_spare: the share of the time in which a spare was warm.
+        losses: some losses of rank 0, in the order in which they were computed. The steps go back after a resume.
+        checks: as in ``Incidents``.
     """
 
     type_id = 125
@@ -81,3 +85,5 @@ class Pace(Message, frozen=True):
     at_risk: dict[str, list[CurvePoint]] = {}
     snapshot: list[CurvePoint] = []
     warm_spare: list[CurvePoint] = []
+    losses: list[StepLoss] = []
+    checks: list[ResumeCheck] = []

@@ -41,10 +41,11 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
+from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
-from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, is_saving, of_job, progress_line
+from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, Verdicts, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
@@ -55,6 +56,7 @@ from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.views.checks import counts_line, difference_of, notes_of
 from seamarkd.views.protection import warnings
 from seamarkd.views.text import styled, user_name
 
@@ -65,7 +67,7 @@ FOLLOW_INTERVAL = 3.0
 PRINT_INTERVAL = 10.0
 """Seconds between two progress lines, with ``--verbose`` or shards, if the job's state does not change."""
 ANSWER_TIMEOUT = 10.0
-LAST_REQUEST_TIMEOUT = 0.5
+LAST_REQUEST_TIMEOUT = 2.0
 SUBMIT_TIMEOUT = 60.0
 """The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
 LOG_TAIL = "last lines of the failed rank's log:"
@@ -107,6 +109,7 @@ class Follower:
     ) -> None:
         self._verbose = verbose
         self._events, self._recoveries, self._returns = Events(), Recoveries(), Returns()
+        self._verdicts = Verdicts()
         self._optional_requests: set[int] = set()
         """The numbers of the requests whose refusal must not end this command."""
         self._coordinator = coordinator
@@ -125,7 +128,7 @@ class Follower:
         self._has_own_cluster = False
         self._has_checkpoint_dir = False
         """Whether the user has named a checkpoint directory, and may look there after the run."""
-        self._restart_warning = RestartWarning()
+        self._restart_warning = RestartWarning(lambda: any(job.protected_step for job in self.earlier_jobs()))
         self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace, is_launcher=is_launcher)
         self._shards = ShardProgress()
         self._continue_hint = ""
@@ -145,6 +148,8 @@ class Follower:
         self._printed = ""
         self._printed_at = 0.0
         self.on_status: Callable[[JobStatus], None] = lambda _: None
+        self.earlier_jobs: Callable[[], list[PastJob]] = list
+        """Returns the earlier jobs of this job's run, as far as this host knows them."""
 
     @property
     def was_terminated(self) -> bool:
@@ -253,7 +258,8 @@ class Follower:
             silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
             self._show(without_coordinator(status) if silent else status)
             self._before_waiting(time.monotonic() - heard_at)
-            message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
+            wake_at = min(ask_at, self._verdicts.due_at)
+            message = self._coordinator.receive(wake_at - time.monotonic(), self._signal_fd)
             with suppress(BlockingIOError):
                 os.read(self._signal_fd, signal.NSIG)
             # While this command was stopped, it could not hear the coordinator.
@@ -269,14 +275,13 @@ class Follower:
             if isinstance(message, JobSignalled):
                 self._print(self._signals.answered(message))
             if isinstance(message, Incidents):
-                self._show_recoveries(status, message)
+                self._verdicts.hold(self._recoveries.lines(message.incidents), time.monotonic())
             if isinstance(message, Refused) and message.request not in self._optional_requests:
                 raise RefusedError(message.reason)
             if time.monotonic() >= ask_at:
                 ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
                 self._coordinator.send(lambda n: FollowJob(n, self._job))
-                if self._recoveries.should_ask():
-                    self._optional_requests.add(self._coordinator.send(partial(IncidentsRequest, job=self._job)))
+                self._ask_for_incidents()
             older = not takes_new_fields(self._coordinator.release)
             requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
             for request in requests:
@@ -291,6 +296,7 @@ class Follower:
     def _show(self, status: JobStatus) -> None:
         self.on_status(status)
         self._reader = status.pids.get(f"{self._job}/0") if self._is_launcher and status.state == "RUNNING" else None
+        self._show_recoveries(status)
         self._show_restart(status)
         has_new_pids = status.pids != self._pids and len(status.pids) == status.world_size
         # Programs read the pids from a file or a pipe.
@@ -305,6 +311,8 @@ class Follower:
         self._show_notes(status)
         self._signals.is_saving = is_saving(status)
         self._recoveries.observe(status)
+        if self._recoveries.is_ready:
+            self._ask_for_incidents()
         if line := self._progress(status, time.monotonic()):
             if status.state == "RESTARTING":
                 self._restart_line = status.sentence
@@ -327,9 +335,37 @@ class Follower:
             return progress_line(status, shards)
         return of_job(status, event) if (event := self._events.take(status, now)) else None
 
-    def _show_recoveries(self, status: JobStatus, answer: Incidents) -> None:
-        for line in self._recoveries.lines(answer.incidents):
-            self._print(of_job(status, line))
+    def _ask_for_incidents(self) -> None:
+        if self._recoveries.should_ask():
+            self._optional_requests.add(self._coordinator.send(partial(IncidentsRequest, job=self._job)))
+
+    def _show_recoveries(self, status: JobStatus) -> None:
+        self._verdicts.observe(status, time.monotonic())
+        for line in self._verdicts.due(status, self._recoveries.reported, time.monotonic()):
+            self._print(line)
+
+    def _show_last_recoveries(self, status: JobStatus) -> None:
+        """Prints the lines about resumes that the end of the job has overtaken."""
+        recoveries = self._recoveries
+        recoveries.observe(status)
+        has_resumed = status.checks is not None and status.recovered > recoveries.reported
+        if recoveries.is_pending and (has_resumed or status.state == "SUCCEEDED"):
+            # The coordinator of another host may have ended already.
+            with suppress(ProtocolError, RefusedError, UnreachableError):
+                request = partial(IncidentsRequest, job=self._job)
+                answer = self._coordinator.ask(request, Incidents, LAST_REQUEST_TIMEOUT)
+                self._verdicts.hold(recoveries.lines(answer.incidents), time.monotonic())
+        self._show_recoveries(status)
+
+    def _sum_up_resumes(self, status: JobStatus) -> None:
+        """Prints the number of verdicts by outcome, and repeats the run's first difference."""
+        if status.checks is None:
+            return
+        self._print(counts_line(status.checks.counts))
+        step = status.checks.continues_from
+        for difference in (inherited_difference(self.earlier_jobs(), step) if step else "", difference_of(status)):
+            if difference not in status.result:
+                self._print(styled((f"warning: {difference}", "yellow")))
 
     def _show_restart(self, status: JobStatus) -> None:
         """Prints why all workers were restarted, unless an earlier permanent line already gave the reason."""
@@ -340,10 +376,13 @@ class Follower:
             self._restart_line = ""
 
     def _show_warnings(self, status: JobStatus) -> None:
-        """Prints each warning when it first applies. Lack of snapshot memory is omitted, as the ranks report it."""
+        """Prints each warning when it first applies, but for a lack of snapshot memory and a difference after a resume.
+
+        The ranks report the former, and the latter belongs to the lines of its resume.
+        """
         # Outside the wrapper the ranks say why they make no step, and an evaluation is worth no warning.
         still_for = 0.0 if status.tracked and status.iteration < 0 else status.still_for
-        present = warnings(replace(status, protection=None, still_for=still_for))
+        present = warnings(replace(status, protection=None, checks=None, still_for=still_for))
         if status.wait is not None and status.wait.kind != SILENT_HOST:
             self._stalled_at = status.generation, status.step
         elif self._stalled_at is not None and self._stalled_at != (status.generation, status.step):
@@ -358,7 +397,7 @@ class Follower:
             self._notice = status.notice
             if status.notice and status.notice not in status.notes:
                 self._print(f"note: {status.notice}")
-        for note in status.notes:
+        for note in notes_of(status):
             if note not in self._notes:
                 self._notes.add(note)
                 self._print(f"note: {without_whole_list(note)}")
@@ -395,12 +434,7 @@ class Follower:
     def _conclude(self, status: JobStatus) -> int:
         self._show_notes(status)
         good = status.state == "SUCCEEDED"
-        self._recoveries.observe(status)
-        if good and self._recoveries.is_pending:
-            # The coordinator of another host may have ended already.
-            with suppress(ProtocolError, RefusedError, UnreachableError):
-                request = partial(IncidentsRequest, job=self._job)
-                self._show_recoveries(status, self._coordinator.ask(request, Incidents, LAST_REQUEST_TIMEOUT))
+        self._show_last_recoveries(status)
         colour = "green" if good else "red"
         # A restart with new processes may have replaced one rank, or all.
         with_new = max(status.process_restarts, status.generation)
@@ -418,6 +452,7 @@ class Follower:
         total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
+        self._sum_up_resumes(status)
         if status.incidents:
             self._print(f"the cause and the cost of each restart: seamark why {status.job}")
         self._print(result if has_failed else "")

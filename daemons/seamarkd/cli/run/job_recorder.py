@@ -46,6 +46,7 @@ class JobRecorder:
 
     def __enter__(self) -> None:
         self._follower.on_status = self._take
+        self._follower.earlier_jobs = self._earlier_jobs
 
     def __exit__(self, *_: object) -> None:
         self._has_ended.set()
@@ -53,13 +54,24 @@ class JobRecorder:
         if self._thread.ident:
             self._thread.join(AT_EXIT)
 
+    @property
+    def _run(self) -> str:
+        spec = self._spec
+        return f"{names.checksum((names.identity_of(spec.argv, spec.env), self._location or spec.cwd)):08x}"
+
+    def _earlier_jobs(self) -> list[PastJob]:
+        with contextlib.suppress(*FAILURES):
+            jobs = job_history.read(job_history.on_this_host(), self._run)
+            return job_history.unfinished([job for job in jobs if job.id != self._submission])
+        return []
+
     def _take(self, status: JobStatus) -> None:
         directory = status.protection.directory if status.protection else ""
         if not self._location and is_url(directory):
             self._location = directory.partition(f"/{names.DIRECTORY}")[0]
         if (directory or self._location) and not self._thread.ident:
             self._thread.start()
-        if (sign := (status.state, status.incidents, directory)) != self._sign:
+        if (sign := (status.state, status.incidents, directory, status.checks)) != self._sign:
             self._sign = sign
             self._changed.set()
 
@@ -75,7 +87,7 @@ class JobRecorder:
             self._has_ended.wait(AFTER_A_CHANGE)
 
     def _ask(self) -> PastJob | None:
-        spec, name = self._spec, self._spec.name
+        name = self._spec.name
         with self._connect() as coordinator:
             status = coordinator.ask(lambda number: FollowJob(number, name), JobStatus, STATUS_TIMEOUT)
             incidents = coordinator.ask(lambda number: IncidentsRequest(number, name), Incidents, STATUS_TIMEOUT)
@@ -86,7 +98,7 @@ class JobRecorder:
             return None
         own = ([each for each in found if each.run == self._submission] for found in (of_all.faults, of_all.planned))
         return PastJob(
-            run=f"{names.checksum((names.identity_of(spec.argv, spec.env), self._location or spec.cwd)):08x}",
+            run=self._run,
             id=self._submission,
             name=name,
             host=socket.gethostname(),
@@ -98,6 +110,9 @@ class JobRecorder:
             incidents=incidents.incidents,
             dates=dates_of(incidents),
             accounts=Accounts(of_all.since, "", times, *own),
+            checks=incidents.checks,
+            continues_from=status.checks.continues_from if status.checks else 0,
+            protected_step=status.step if status.tracked else 0,
         )
 
     def _write(self, job: PastJob | None) -> None:

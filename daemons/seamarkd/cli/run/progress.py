@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import re
+from typing import NamedTuple
 
 from rich.text import Text
 
-from seamark.protocol.messages import SILENT_HOST, Incident, JobStatus
+from seamark.protocol.messages import DIFFERS, SILENT_HOST, Incident, JobStatus, ResumeCheck
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import restarts_of, workers_called
+from seamarkd.common.jobs import ENDED, restarts_of, workers_called
 from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
+from seamarkd.views.checks import verdict_line
 from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
@@ -19,6 +22,8 @@ SLOW = 30.0
 """Seconds after which a routine phase, such as the imports, is printed although nothing has failed."""
 MAX_REQUESTS = 5
 """The max number of requests for one restart's cost. Some scripts never report it, and the reply can be large."""
+VERDICT_WAIT = 3.0
+"""Seconds for which the line of a resume waits for its verdict, and a difference for that line."""
 
 
 class Events:
@@ -62,6 +67,14 @@ class Returns:
         return f"{before.wait.text.removesuffix('silent')}back; the job continues without a restart"
 
 
+class Resumed(NamedTuple):
+    """The line about the recovery from an incident. ``step`` is the restored step if a verdict may follow, or 0."""
+
+    incident: int
+    step: int
+    line: str
+
+
 class Recoveries:
     """Reports the resumed step and the lost time of each restart, once the first step after it is done."""
 
@@ -75,11 +88,25 @@ class Recoveries:
     @property
     def is_pending(self) -> bool:
         """Whether a restart has not been reported yet."""
-        return self._last is not None and self._last.incidents > (self._reported or 0)
+        return self._last is not None and self._last.incidents > self.reported
+
+    @property
+    def reported(self) -> int:
+        """The number of the latest incident that needs no line any more."""
+        return self._reported or 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a job with checks has recovered, and no request has followed. Its verdict comes soon."""
+        last = self._last
+        return last is not None and last.checks is not None and last.recovered > self.reported and not self._requests
 
     def observe(self, status: JobStatus) -> None:
         """Records new restarts, and measures the average step time between restarts."""
         last, self._last = self._last, status
+        if last is not None and status.recovered != last.recovered:
+            # The earlier requests came too soon, however many they were.
+            self._requests, self._asked_at_step = 0, -1
         if last is None:
             self._reported = status.incidents
         elif status.incidents != last.incidents or status.step < last.step:
@@ -92,18 +119,80 @@ class Recoveries:
     def should_ask(self) -> bool:
         """Returns whether to request the job's incidents now, and counts the request."""
         last = self._last
-        if last is None or not self.is_pending or last.state != "RUNNING":
+        if last is None or not self.is_pending:
             return False
-        if last.step == self._asked_at_step or self._requests >= MAX_REQUESTS:
+        is_futile = last.state != "RUNNING" or last.step == self._asked_at_step or self._requests >= MAX_REQUESTS
+        if is_futile and not self.is_ready:
             return False
         self._requests, self._asked_at_step = self._requests + 1, last.step
         return True
 
-    def lines(self, incidents: list[Incident]) -> list[str]:
-        """Returns a line for each incident whose cost has become known."""
-        new = [one for one in incidents if one.number > (self._reported or 0) and has_recovered(one)]
-        self._reported = max((one.number for one in new), default=self._reported)
-        return [recovery_line(incident, self._step_seconds) for incident in new]
+    def lines(self, incidents: list[Incident]) -> list[Resumed]:
+        """Returns a line for each incident whose cost has become known.
+
+        A job with checks that has succeeded also gets one for a last resume without a cost: it had no step left, or its
+        processes have ended before they reported the first one.
+        """
+        last = self._last
+        is_checked = last is not None and last.checks is not None
+        new = [one for one in incidents if one.number > self.reported]
+        lines = [
+            Resumed(one.number, max(0, restored_step(one)) if is_checked else 0, recovery_line(one, self._step_seconds))
+            for one in new
+            if has_recovered(one)
+        ]
+        has_succeeded = is_checked and last is not None and last.state == "SUCCEEDED"
+        if has_succeeded and new and not has_recovered(new[-1]) and (step := restored_step(new[-1])) > 0:
+            lines.append(Resumed(new[-1].number, step, f"resumed from step {step}"))
+        self._reported = lines[-1].incident if lines else self._reported
+        return lines
+
+
+class Verdicts:
+    """Adds each verdict to the line of its resume, or gives it a line of its own if they are too far apart."""
+
+    def __init__(self) -> None:
+        self._seen: int | None = None
+        self._checks: list[tuple[ResumeCheck, float]] = []
+        self._held: list[tuple[Resumed, float]] = []
+        """Like ``_checks``, what is not printed yet, each with the time until which it may wait."""
+
+    @property
+    def due_at(self) -> float:
+        """The time at which `due` has a line, even if nothing more is heard."""
+        return min((until for _, until in (*self._held, *self._checks)), default=math.inf)
+
+    def observe(self, status: JobStatus, now: float) -> None:
+        """Takes the new verdicts of a status. A command that attaches to a job skips the earlier ones."""
+        latest = status.checks.latest if status.checks else []
+        for check in latest:
+            if self._seen is not None and check.number > self._seen:
+                self._checks.append((check, now + VERDICT_WAIT if check.verdict.outcome == DIFFERS else math.inf))
+        self._seen = max([self._seen or 0, *(check.number for check in latest)])
+
+    def hold(self, lines: list[Resumed], now: float) -> None:
+        """Takes the lines of `Recoveries`."""
+        self._held += [(resumed, now + VERDICT_WAIT if resumed.step else now) for resumed in lines]
+
+    def due(self, status: JobStatus, reported: int, now: float) -> list[Text]:
+        """Returns the lines to print now. No line of `Recoveries` will come for the incidents up to ``reported``."""
+        has_ended, lines = status.state in ENDED, []
+        for resumed, until in self._held.copy():
+            own = [each for each in self._checks if (each[0].incident, each[0].verdict.resumed_from) == resumed[:2]]
+            if own or has_ended or now >= until or status.incidents > resumed.incident:
+                self._held.remove((resumed, until))
+                line = resumed.line
+                if own and own[0][0].verdict.outcome != DIFFERS:
+                    self._checks.remove(own[0])
+                    line += f"; {own[0][0].verdict.text}"
+                lines.append((resumed.incident, of_job(status, line)))
+        for check, until in self._checks.copy():
+            if check.incident <= reported or has_ended or now >= until:
+                self._checks.remove((check, until))
+                line = verdict_line(check.verdict)
+                is_warning = check.verdict.outcome == DIFFERS
+                lines.append((check.incident, styled((line, "yellow")) if is_warning else of_job(status, line)))
+        return [line for _, line in sorted(lines, key=lambda each: each[0])]
 
 
 def has_recovered(incident: Incident) -> bool:

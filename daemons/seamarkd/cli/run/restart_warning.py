@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from seamark.protocol.messages import JobStatus
 
 WARNING = (
-    "warning: the script is started again. Unless it loads its last checkpoint by itself, it begins at its first step "
-    "and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends the job instead. "
-    "There is no snapshot, because no training had begun under --auto-resume or seamark.track"
+    "warning: the script is started again, and this job had not begun a training under --auto-resume or seamark.track. "
+    "Unless these have saved a state in an earlier job, or the script loads its last checkpoint by itself, it begins "
+    "at its first step and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends "
+    "the job instead"
 )
 
 
 class RestartWarning:
-    """Decides from the statuses of a job whether to warn. It warns once, at the first restart."""
+    """Decides from the statuses of a job whether to warn. It warns once, at the first restart.
 
-    def __init__(self) -> None:
+    Args:
+        was_protected: returns whether an earlier job of the run has trained under ``--auto-resume`` or ``track``. This
+            job has then only failed in its setup.
+    """
+
+    def __init__(self, was_protected: Callable[[], bool] = lambda: False) -> None:
+        self._was_protected = was_protected
         self._needed: bool | None = None
 
     def take(self, status: JobStatus) -> str:
@@ -30,4 +39,4 @@ class RestartWarning:
         if not (self._needed and restarted):
             return ""
         self._needed = False
-        return WARNING
+        return "" if self._was_protected() else WARNING

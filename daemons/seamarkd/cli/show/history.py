@@ -15,12 +15,14 @@ from seamark.protocol.messages import (
     Incidents,
     IncidentsRequest,
     JobStatus,
+    ResumeCheck,
     ShardDecision,
 )
 from seamarkd.cli.records import Source, source_of, stored_job
 from seamarkd.common.jobs import ENDED, FAILED_STATES, RUNS
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import UnreachableError
+from seamarkd.views.checks import notes_of
 from seamarkd.views.failures import dates_of
 
 
@@ -46,6 +48,8 @@ class History(Struct):
     notes: list[str] = []
     """The warnings that the ranks reported to the user."""
     has_failed: bool = False
+    checks: list[ResumeCheck] = []
+    """The latest verdicts on the job's resumes, and its first difference."""
     count: int = 0
     """The job's total number of incidents, including those that were discarded or filtered out."""
 
@@ -75,8 +79,10 @@ def _from_coordinator(source: Source, target: Target) -> History:
             lambda n: DecisionsRequest(n, job, target.dataset, target.shard), Decisions, STATUS_TIMEOUT
         )
     summary = status.state.lower() + ("" if status.sentence == RUNS else f": {status.sentence}")
-    dates, has_failed = dates_of(incidents), status.state in FAILED_STATES
-    return History(summary, incidents.incidents, shards.decisions, shards.now, dates, status.notes, has_failed)
+    dates, notes, has_failed = dates_of(incidents), notes_of(status), status.state in FAILED_STATES
+    return History(
+        summary, incidents.incidents, shards.decisions, shards.now, dates, notes, has_failed, incidents.checks
+    )
 
 
 def _from_database(source: Source, target: Target) -> History:
@@ -91,4 +97,5 @@ def _from_database(source: Source, target: Target) -> History:
             # The job may still run on another host.
             summary += f" when its records were copied, {now - record.copied_at:.0f} s ago"
         incidents, has_failed = database.incidents(target.job), record.state in FAILED_STATES
-        return History(summary, incidents, decisions, now, record.incident_dates, record.notes, has_failed)
+        dates, checks = record.incident_dates, record.checks.kept
+        return History(summary, incidents, decisions, now, dates, record.notes, has_failed, checks)

@@ -14,11 +14,13 @@ from rich.console import Group as Lines
 from rich.table import Table
 from rich.text import Text
 
-from seamark.protocol.messages import FaultCost
+from seamark._base.shortening import listed
+from seamark.protocol.messages import DIFFERS, FaultCost
 from seamarkd.common.counts import counted
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import in_words
 from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, grouped, newest, total
+from seamarkd.views.checks import counts_line
 from seamarkd.views.text import date_and_time, printable
 
 FAULTS_SHOWN = 20
@@ -51,6 +53,11 @@ def as_tables(accounts: Accounts, by: By | None) -> Lines:
     lines: list[Any] = [*remark, Text(f"since {date_and_time(accounts.since)}\n"), time]
     if everything.queued >= 1:
         lines.append(Text(f"Before their first start, jobs waited {everything.queued:,.0f} s for nodes."))
+    if everything.verdicts:
+        lines.append(Text(f"\n{counts_line(everything.verdicts)}"))
+    if differing := dict.fromkeys(each.job for each in accounts.times if each.verdicts.get(DIFFERS)):
+        warning = f"warning: a resumed run differs in {listed(differing)}; seamark why JOB says where"
+        lines.append(Text(printable(warning)))
     if by is not None:
         return Lines(*lines, Text(), _groups(grouped(accounts, by), everything, by, amount))
     lines += _restarts("fault", accounts.faults, amount) or [Text("\nno faults")]
@@ -142,6 +149,7 @@ def _data(group: Group) -> dict[str, Any]:
         "steps": group.steps,
         "causes": dict(group.causes),
         "hosts": dict(group.hosts),
+        "verdicts": dict(group.verdicts),
     }
 
 

@@ -22,6 +22,7 @@ from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import pause, repeated_steps, restored_step, state_sources
 from seamarkd.config.directories import standalone_directory
 from seamarkd.remote.errors import RefusedError
+from seamarkd.views.checks import first_difference
 from seamarkd.views.text import printable_json
 
 
@@ -72,7 +73,7 @@ def why(
     copies: Path | None,
     config: Path | None,
 ) -> int:
-    """Shows why a job was restarted, and what each restart cost.
+    """Shows why a job was restarted, what each restart cost, and whether the resumed run is the same.
 
     It also shows how failed shards were retried, and the full text of the ranks' warnings. The job may still
     be running. The default is the most recently started standalone job.
@@ -114,6 +115,7 @@ def why(
             "incidents": history.incidents,
             "decisions": history.decisions,
             "notes": history.notes,
+            "checks": history.checks,
         }
         records["outcomes"] = [_outcome(incident, history) for incident in history.incidents]
         _print_json(records | ({"earlier_jobs": earlier} if earlier else {}))
@@ -151,6 +153,7 @@ def _print_json(records: dict[str, object]) -> None:
 
 def _outcome(incident: Incident, history: History) -> dict[str, object]:
     """Returns an incident's derived values for JSON output, with the same fields as ``seamark report --json``."""
+    checks = [check for check in history.checks if check.incident == incident.number]
     return {
         "number": incident.number,
         "at": history.dates.get(incident.number, -1.0),
@@ -158,6 +161,7 @@ def _outcome(incident: Incident, history: History) -> dict[str, object]:
         "step": restored_step(incident),
         "steps": repeated_steps(incident),
         "pause": pause(incident),
+        "verdict": (first_difference(checks) or checks[-1]).verdict.outcome if checks else "",
     }
 
 
@@ -166,10 +170,11 @@ def _select(history: History, target: Target, number: int | None) -> None:
     if number is not None:
         history.incidents = [incident for incident in history.incidents if incident.number == number]
         history.decisions = []
+        history.checks = [check for check in history.checks if check.incident == number]
         if not history.incidents:
             raise click.UsageError(f"job {target.job} has no incident {number}")
     if target.dataset:
-        history.incidents = []
+        history.incidents, history.checks = [], []
     if target.rank is not None:
         member = f"{target.job}/{target.rank}"
         history.incidents = [

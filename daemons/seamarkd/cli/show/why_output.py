@@ -7,12 +7,13 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark._base.shortening import WHOLE_LIST
-from seamark.protocol.messages import Failure, Incident, ShardDecision
+from seamark.protocol.messages import DIFFERS, Failure, Incident, ResumeCheck, ShardDecision
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.show.history import History, Target
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import Segment, beginning, cost, on_one_clock, outcome, segments, total
+from seamarkd.views.checks import suspect_lines, verdict_line
 from seamarkd.views.failures import describe, first_check, further_failures, subject_of, what_followed
 from seamarkd.views.text import date_and_time, printable, styled
 
@@ -63,7 +64,7 @@ def show_past_jobs(console: Console, jobs: list[PastJob], *, are_all: bool) -> N
     """Prints how each job has ended, and its incidents. ``are_all`` is False if a later job follows."""
     for at, job in enumerate(jobs):
         is_last = are_all and all(later.run != job.run for later in jobs[at + 1 :])
-        history = History(job.summary(is_last=is_last), job.incidents, [], 0.0, job.dates)
+        history = History(job.summary(is_last=is_last), job.incidents, [], 0.0, job.dates, checks=job.checks)
         show_incidents(console, job.name, history, every_rank=False, is_one_of_several=True)
         console.print()
 
@@ -80,8 +81,23 @@ def show_incidents(
     if len(shown) < len(incidents):
         others = f"--incident N shows an older one, seamark why {job} --json has all"
         console.print(styled(f"the last {len(shown)} of {len(incidents)}; {others}"))
+    numbers = {incident.number for incident in shown}
+    for check in history.checks:
+        # A difference stays visible when its incident is left out.
+        if not check.incident or (check.incident not in numbers and check.verdict.outcome == DIFFERS):
+            _show_check(console, check)
     for incident in shown:
         _show_incident(console, on_one_clock(incident), history, every_rank=every_rank)
+        for check in history.checks:
+            if check.incident == incident.number:
+                _show_check(console, check)
+
+
+def _show_check(console: Console, check: ResumeCheck) -> None:
+    style = "yellow" if check.verdict.outcome == DIFFERS else ""
+    console.print(styled("   ", (verdict_line(check.verdict), style)), soft_wrap=True)
+    for line in suspect_lines(check.verdict):
+        console.print(styled(f"   {line}"), soft_wrap=True)
 
 
 def _show_incident(console: Console, incident: Incident, history: History, *, every_rank: bool) -> None:

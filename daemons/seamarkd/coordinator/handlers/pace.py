@@ -67,7 +67,7 @@ class Paces:
         return self._leave(now, job, found.node, f"{evidence}, for {after:g} s")
 
     def answer(self, now: float, route: bytes, job: Job, request: PaceRequest) -> list[Effect]:
-        """Answers a ``PaceRequest`` with the job's step times and command line."""
+        """Answers a ``PaceRequest`` with the job's step times, losses and command line."""
         pace, spec = job.pace, job.spec
         # The module before a command is Seamark's own, which starts it.
         words = spec.argv[1:] if COMMAND in spec.env else ["-m", *spec.argv] if spec.module else spec.argv
@@ -83,6 +83,8 @@ class Paces:
             at_risk={place: curve.points for place, curve in job.protection.at_risk.items()},
             snapshot=job.protection.snapshot.points,
             warm_spare=job.protection.warm_spare.points,
+            losses=job.losses,
+            checks=job.checks.kept,
         )
         return [Send(route, answer)]
 

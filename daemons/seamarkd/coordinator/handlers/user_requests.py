@@ -17,6 +17,7 @@ from seamark._base.shortening import shortened
 from seamark.protocol.codec import MAX_BODY
 from seamark.protocol.interfaces import host_of
 from seamark.protocol.messages import (
+    CheckSummary,
     CoordinatorStatus,
     FollowJob,
     Incident,
@@ -28,6 +29,7 @@ from seamark.protocol.messages import (
     NodeEventsRequest,
     NodeStatus,
     Refused,
+    ResumeCheck,
     StopJob,
     StopWorkers,
     SubmitJob,
@@ -203,10 +205,10 @@ class UserRequests:
         return [Send(route, status(job, now, request.request))]
 
     def incidents(self, now: float, route: bytes, job: Job, request: IncidentsRequest) -> list[Effect]:
-        """The latest incidents of a job."""
+        """The latest incidents of a job, and the verdicts on its resumes."""
         found = _latest(job.incidents.incidents)
         dates = [job.incident_dates.get(incident.number, -1.0) for incident in found]
-        return [Send(route, Incidents(request.request, request.job, found, dates))]
+        return [Send(route, Incidents(request.request, request.job, found, dates, job.checks.kept))]
 
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
         """Cancels a job.
@@ -246,8 +248,20 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
 def _listed(job: JobStatus, room: int) -> JobStatus:
     """The status for a list of jobs: without log lines, and with long texts shortened."""
     texts = {name: shortened(getattr(job, name), room) for name in ("sentence", "notice", "result", "unsaved")}
-    notes = [shortened(note, room // len(job.notes)) for note in job.notes if job.state not in ENDED]
-    return replace(job, log_tail=[], notes=notes, saved="", **texts)
+    # The note that repeats a difference must stay equal to its text, or it would be shown twice.
+    difference = job.checks and job.checks.difference and job.checks.difference.verdict.text
+    limits = {note: room if note == difference else room // len(job.notes) for note in job.notes}
+    notes = [shortened(note, limit) for note, limit in limits.items() if job.state not in ENDED]
+    checks = job.checks and _listed_checks(job.checks, room)
+    return replace(job, log_tail=[], notes=notes, saved="", checks=checks, **texts)
+
+
+def _listed_checks(checks: CheckSummary, room: int) -> CheckSummary:
+    def short(check: ResumeCheck) -> ResumeCheck:
+        return replace(check, verdict=replace(check.verdict, text=shortened(check.verdict.text, room)))
+
+    difference = checks.difference and short(checks.difference)
+    return replace(checks, latest=[short(check) for check in checks.latest[-1:]], difference=difference)
 
 
 def _with_grace(effect: Effect, grace: float, *, interrupt: bool) -> Effect:

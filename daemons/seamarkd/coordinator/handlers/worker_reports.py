@@ -7,6 +7,7 @@ decides what the end of a worker means for the job.
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +19,9 @@ from seamark.protocol.messages import (
     Acknowledged,
     DrillReport,
     JobProgress,
+    LossReport,
     OutageReport,
+    ResumeVerdict,
     SaveReport,
     SharedState,
     Timeline,
@@ -36,6 +39,7 @@ from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.model.checks import thinned
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.effects import Effect, persist
@@ -53,6 +57,8 @@ from seamarkd.coordinator.model.job import (
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.saves import outage_note, present_disk, take_report, take_steps, take_training, unsaved
 from seamarkd.coordinator.shards.classification import Evidence
+
+T = TypeVar("T")
 
 EXITS_KEPT = 1_000
 """Minimum number of exits remembered per job, to detect duplicates.
@@ -248,10 +254,15 @@ class WorkerReports:
         return [persist(job), *cluster.notify_followers(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """Handles a change of the workers' shared state (``call.state_dict``), or a warning, save or hardware fault."""
+        """Handles a change of the workers' shared state (``call.state_dict``), or one of their reports in that form."""
         if report.hardware_fault:
             return self._quarantine.reported(now, job, report)
-        if not report.version and _take_outage(job, report):
+        if _take_outage(job, report):
+            return []
+        if verdict := _decoded(report, ResumeVerdict):
+            return self._verdict(now, job, report, verdict)
+        if recorded := _decoded(report, LossReport):
+            job.losses = thinned([*job.losses, *recorded.losses])
             return []
         if not report.version and _take_drill(job, report):
             return [persist(job), *self._cluster.notify_followers(job)]
@@ -262,6 +273,23 @@ class WorkerReports:
             return []
         job.state_version, job.state_text = report.version, report.text
         return [persist(job)]
+
+    def _verdict(self, now: float, job: Job, message: SharedState, verdict: ResumeVerdict) -> list[Effect]:
+        """Records the verdict on a resume. The message's ``notice`` only repeats it, for earlier releases."""
+        known = job.processes.get(message.member)
+        # After a restart of the coordinator, the processes of a running job are not known at once.
+        is_replaced = known.incarnation != message.incarnation if known else job.state == "STARTING"
+        incident = job.incidents.before_resume(job.generation - 1 if is_replaced else job.generation)
+        job.checks = job.checks.with_verdict(verdict, incident, now + self._cluster.unix_offset)
+        self._cluster.counts.verdicts[job.checks.kept[-1].verdict.outcome] += 1
+        return [persist(job), *self._cluster.notify_followers(job)]
+
+
+def _decoded(message: SharedState, kind: type[T]) -> T | None:
+    """Returns the report of this kind that the message has as JSON, if it has one."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        return None if message.version else msgspec.json.decode(message.text, type=kind)
+    return None
 
 
 def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
@@ -292,9 +320,7 @@ def _is_running(job: Job, message: SharedState | AbortJob) -> bool:
 
 def _take_outage(job: Job, message: SharedState) -> bool:
     """Records an ``OutageReport`` given as JSON. Returns whether the message is one."""
-    try:
-        report = msgspec.json.decode(message.text, type=OutageReport)
-    except (msgspec.DecodeError, RecursionError):
+    if (report := _decoded(message, OutageReport)) is None:
         return False
     if _is_running(job, message):
         job.outage_errors[message.member] = report.outage
@@ -323,8 +349,7 @@ def _take_drill(job: Job, message: SharedState) -> bool:
 
 def _take_save(now: float, job: Job, message: SharedState) -> bool:
     """Applies a ``SaveReport`` or ``TrainingReport`` given as JSON. Returns whether the job's record has changed."""
-    with suppress(msgspec.DecodeError, RecursionError):
-        training = msgspec.json.decode(message.text, type=TrainingReport)
+    if training := _decoded(message, TrainingReport):
         if training.saves < 0:
             # The worker's command has gone on after the failure of one of its programs.
             job.outage_errors.pop(message.member, None)
@@ -333,9 +358,7 @@ def _take_save(now: float, job: Job, message: SharedState) -> bool:
             job.protection.forget_snapshots()
         take_training(job.trainings, training)
         return True
-    try:
-        report = msgspec.json.decode(message.text, type=SaveReport)
-    except (msgspec.DecodeError, RecursionError):
+    if (report := _decoded(message, SaveReport)) is None:
         return False
     before = unsaved(job.disks)
     changed = take_report(job.disks, job.trainings, job.incomplete_saves, report)

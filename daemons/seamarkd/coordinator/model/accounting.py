@@ -65,6 +65,8 @@ class Day(Struct):
     ends: float
     ranks: int = 0
     seconds: dict[Doing, float] = field(default_factory=dict)
+    verdicts: dict[str, int] = field(default_factory=dict)
+    """The number of verdicts on resumes, by outcome."""
 
 
 class TimeSheet(Struct):
@@ -127,6 +129,11 @@ class TimeSheet(Struct):
         """Returns the rank-seconds that the latest fault has cost since the previous call."""
         cost, self.cost = self.cost, 0.0
         return cost
+
+    def count_verdict(self, outcome: str) -> None:
+        """Adds the verdict on a resume to the present day."""
+        verdicts = self._day(self.unix).verdicts
+        verdicts[outcome] = verdicts.get(outcome, 0) + 1
 
     def forget_days(self) -> None:
         """Forgets the days that can't change any more."""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import (
+    DIFFERS,
     FaultCost,
     Incident,
     JobProgress,
@@ -96,6 +97,7 @@ class JobAccount(Struct):
         outage: the time before this coordinator began.
         apart: independent ranks that recover, with the incarnation that was lost.
         last_step, last_step_date: a training job's last step and its Unix time; a step does not save the job's record.
+        checks: the number of the latest verdict that was counted.
     """
 
     job: str
@@ -124,6 +126,7 @@ class JobAccount(Struct):
     apart: dict[str, str] = field(default_factory=dict)
     last_step: int = 0
     last_step_date: float = -1.0
+    checks: int = 0
 
 
 class Accounts:
@@ -195,6 +198,7 @@ class Accounts:
                 pass
         for incident in job.incidents.take_unaccounted():
             self._incident(now, job, account, incident)
+        self._count_verdicts(job, account)
         if job.state != "PENDING":
             account.began = True
         if account.began and job.state in ("PENDING", "RESTARTING") and not account.interrupted:
@@ -314,6 +318,16 @@ class Accounts:
             account.apart[root.member] = root.incarnation
             return
         self._interrupt(now, job, account, key)
+
+    def _count_verdicts(self, job: Job, account: JobAccount) -> None:
+        """Counts the job's new verdicts, and adds each to the record of its fault, unless that has a difference."""
+        for check in job.checks.kept:
+            if check.number > account.checks:
+                account.checks, key = check.number, account.latest.get(check.incident, "")
+                account.sheet.count_verdict(check.verdict.outcome)
+                if key in account.records and account.records[key].verdict != DIFFERS:
+                    account.records[key] = replace(account.records[key], verdict=check.verdict.outcome)
+                self._urgent.add(account.job)
 
     def _count_unseen_pause(self, now: float, job: Job, account: JobAccount, key: str) -> None:
         """Reclassifies a pause that began before this coordinator started from productive to recovering.
@@ -574,6 +588,7 @@ def _job_time(account: JobAccount, day: Day) -> JobTime:
         repeating=spent.get("repeating", 0.0),
         recovering=spent.get("recovering", 0.0),
         waiting=spent.get("waiting", 0.0),
+        verdicts=day.verdicts,
     )
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from seamark._base.environment import COMMAND
 from seamark.protocol.messages import (
+    OUTCOMES,
     Cause,
     Failure,
     FailureEvent,
@@ -66,6 +67,7 @@ class Counts:
         self.function_restarts = 0
         self.process_restarts = 0
         self.repeated_steps = 0
+        self.verdicts = dict.fromkeys(OUTCOMES, 0)
         self.endings = dict.fromkeys(ENDINGS, 0)
         self.recoveries = Histogram(RECOVERY_LIMITS)
         self.commits = Histogram(COMMIT_LIMITS)

@@ -99,6 +99,20 @@ class IncidentLog:
         """The number of all incidents so far."""
         return self.incidents[-1].number if self.incidents else 0
 
+    @property
+    def last_recovered(self) -> int:
+        """The number of the latest incident after which a rank has completed a step; 0 if no recent one has that."""
+        latest = (self.incidents[position] for position in self._latest())
+        return next((one.number for one in latest if any(own.first_step >= 0 for own in one.stamps.values())), 0)
+
+    def before_resume(self, generation: int) -> int:
+        """The number of the incident after which a process of this generation has resumed; 0 if there is none.
+
+        A later incident may have begun, or may even have ended that process.
+        """
+        over = self.incidents[:-1] if self._open else self.incidents
+        return next((one.number for one in reversed(over) if one.ended_generation < generation), 0)
+
     def numbered(self, number: int) -> Incident:
         """The incident with this number, or the oldest one that is kept."""
         return next(incident for incident in self.incidents if incident.number >= number)

@@ -20,6 +20,7 @@ from seamark.protocol.messages import (
     MemberStatus,
     Protection,
     Slot,
+    StepLoss,
     StoreAddress,
     StoreLost,
     StoreReady,
@@ -30,6 +31,7 @@ from seamarkd.common.counts import counted
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.common.last_lines import GOES_ON
+from seamarkd.coordinator.model.checks import JobChecks
 from seamarkd.coordinator.model.drill import Drill
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
@@ -137,6 +139,8 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     commits_steps: bool = False
     suspected_nodes: dict[str, float] = {}
     drill: Drill | None = None
+    checks: JobChecks = field(default_factory=JobChecks)
+    losses: list[StepLoss] = []
 
 
 class Process(Struct):
@@ -185,6 +189,9 @@ class Job(Struct):
     notice: str = ""
     notes: list[str] = field(default_factory=list)
     """Warnings and other notes about the job for the user; see ``notes.py``."""
+    checks: JobChecks = field(default_factory=JobChecks)
+    losses: list[StepLoss] = field(default_factory=list)
+    """Some losses of rank 0, in the order of their arrival. They are stored only with other changes of the job."""
     disks: Disks = field(default_factory=dict)
     trainings: Trainings = field(default_factory=dict)
     code: list[str] = field(default_factory=list)
@@ -410,6 +417,8 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
     alive = [process for process in job.processes.values() if process.alive]
     ended = job.state in ENDED and job.copying_since < 0
     until = now if job.ended_at == NOT_ENDED else job.ended_at
+    # The commands of earlier releases know no verdicts, and show a difference as a note.
+    notes = [*job.notes, *([difference.verdict.text] if (difference := job.checks.difference) else [])]
     return JobStatus(
         request=request,
         job=job.spec.name,
@@ -424,13 +433,13 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         pids={member: process.pid for member, process in job.processes.items() if process.alive},
         sentence=_sentence(job, now),
         # The commands of earlier releases know no notes, and get the latest one here.
-        notice="; ".join(filter(None, (job.notice, job.shared_gpus))) or "".join(job.notes[-1:]),
+        notice="; ".join(filter(None, (job.notice, job.shared_gpus))) or "".join(notes[-1:]),
         result=job.result if ended else "",
         log_tail=job.log_tail if ended else [],
         incidents=job.incidents.count,
         running_for=max(0.0, until - job.submitted_at),
         datasets=job.datasets if job.state in ENDED else dataset_status(job),
-        notes=job.notes.copy(),
+        notes=notes,
         unsaved=unsaved(job.disks),
         saved=_last_lines(job) if ended else "",
         tracked=job.tracked,
@@ -440,6 +449,8 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         restarted_because=job.restarted_because,
         is_command=COMMAND in job.spec.env,
         wait=job.waits.shown if job.state in ("STARTING", "RUNNING") else None,
+        checks=job.checks.summary() if job.tracked or job.checks.kept else None,
+        recovered=job.incidents.last_recovered,
     )
 
 
