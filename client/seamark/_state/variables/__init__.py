@@ -6,6 +6,7 @@ dataset therefore costs nothing, and a new process keeps its own files, devices 
 
 ``scopes`` reads and sets variables, and ``liveness`` excludes variables that are never read again. ``kinds`` classifies
 objects, and ``watches`` detects changes in large objects. ``writer`` serializes the changes and documents their format.
-``reader`` applies them, using ``functions`` for closures. ``clocks`` keeps timers running, ``leave_out`` drops the
-variables that the user excludes, and ``variables`` combines these modules.
+``reader`` applies them, using ``functions`` for closures, ``nodes`` for references, and ``first_use`` for objects that
+can't be restored whole. ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes,
+``growth`` finds memory leaks, and ``variables`` combines these modules.
 """

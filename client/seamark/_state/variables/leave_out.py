@@ -10,6 +10,7 @@ from typing import Any
 from seamark._base.environment import LEAVE_OUT
 from seamark._state.variables.baseline import Baseline, Path, shown
 from seamark._state.variables.kinds import SEQUENCE
+from seamark._state.variables.nodes import reachable
 from seamark._torch.group import own_rank
 from seamark._worker.notices import some, tell_user
 
@@ -94,7 +95,7 @@ class _Removal:
         changes = list(self._changes(saved["changes"]))
         data = [(path, node) for path, node in saved["data"] if self._keeps(path)]
         # A tensor that only a removed variable has must not take space, or count as a lost weight.
-        needed = self._reachable([[change[2:4] for change in changes], [node for _, node in data]])
+        needed = reachable(self._nodes, [[change[2:4] for change in changes], [node for _, node in data]])
         nodes = [node if number in needed else ("left", None) for number, node in enumerate(self._nodes)]
         of_data = (node for node in (*nodes, *(node for _, node in data)) if node[0] in ("tensor", "array", "order"))
         found = {"changes": changes, "data": data, "nodes": nodes, "tensors": {n[1]: tensors[n[1]] for n in of_data}}
@@ -129,16 +130,3 @@ class _Removal:
             self._entered.add(number)
             word, name, parts, detail = self._nodes[number]
             self._nodes[number] = word, name, {part: self._part(path, part, *parts[part]) for part in parts}, detail
-
-    def _reachable(self, waiting: list[Any]) -> set[int]:
-        """Returns the numbers of the nodes to which the values in ``waiting`` lead."""
-        found: set[int] = set()
-        while waiting:
-            value = waiting.pop()
-            if type(value) is tuple and len(value) == 2 and value[0] == "new" and type(value[1]) is int:
-                if value[1] not in found and value[1] < len(self._nodes):
-                    found.add(value[1])
-                    waiting.append(self._nodes[value[1]])
-            elif isinstance(value, tuple | list | dict):
-                waiting.extend(value.values() if isinstance(value, dict) else value)
-        return found

@@ -5,6 +5,9 @@ script has imported, and without running their constructors. ``functions`` defin
 
 An object that the script has already recreated is updated in place, so that it keeps unsaved state such as hooks. A
 tensor is overwritten only if it is in the baseline or is trainable, because a batch may be a view of the dataset.
+
+What the script creates together at its first use is restored whole, or left as the setup made it. Then the script
+creates it again. Trainable weights are restored in any case.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import functools
 import random
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from types import CellType, MethodType, SimpleNamespace
 from typing import Any
 
@@ -28,14 +31,16 @@ from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
-from seamark._state.variables import functions, kinds
+from seamark._state.variables import first_use, functions, kinds
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.nodes import has_weights, reachable
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES, class_name
 from seamark._torch import gpu
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
+from seamark._torch.modules import STRUCTURE
 from seamark._torch.tensors import has_memory, is_sharded, local
 
 BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
@@ -64,6 +69,7 @@ class VariableReader:
 
     Attributes:
         lost: the variables and attributes that could not be given their values.
+        left_as_made: those that are left as the setup made them, because they belong to a value that is missing.
         waiting: the iterators that are not at their positions: the number of the node or None, what this process has
             in their place, what they were made from, and the position.
     """
@@ -75,8 +81,11 @@ class VariableReader:
         self._helpers: set[type] = set()
         """Classes whose instances are recreated only if all of their attributes can be restored."""
         self._iterators: dict[int, Any] = {}
+        self._incomplete: dict[int, tuple[type, list[str]]] = {}
+        """By node number, the class of each new object that lacks attributes, and their names."""
         self._path: Path = ()
         self.lost: list[Path] = []
+        self.left_as_made: list[Path] = []
         self.waiting: list[tuple[int | None, Any, Any, Any]] = []
 
     @property
@@ -133,7 +142,46 @@ class VariableReader:
                 # The loop has replaced this value, so it can't stand for one that was left out.
                 own = MISSING if own is holder.first_value(key) and value != ("left", None) else own
             found[key] = self._try((*path, part, key), self._value, value, own)
+        if holder and part in (kinds.ATTRIBUTES, kinds.SLOTS):
+            for key in self._left_as_made(holder, saved, found):
+                self.left_as_made.append((*path, part, key))
+                found[key] = MISSING
         return {key: value for key, value in found.items() if value is not MISSING}
+
+    def _left_as_made(self, holder: Contents, saved: Mapping[str, Any], found: Mapping[str, Any]) -> list[str]:
+        """Returns the keys of ``found`` that must stay unrestored, so that the script creates a missing value again."""
+        missing = [
+            key for key, value in found.items() if value is MISSING or (value is None and saved[key] is not None)
+        ]
+        incomplete = [key for key in saved if key not in missing and self._is_incomplete(saved[key])]
+        if not missing and not incomplete:
+            return []
+        node, left = holder.node, []
+        if node.parent:
+            code = first_use.of_class(thing if isinstance(thing := node.get(), type) else type(thing))
+        else:
+            code = first_use.of_scope(*self._baseline.scopes.source_of(node.path[0]))
+        for key in (*missing, *incomplete):
+            markers = sorted(code.markers_of(key) & saved.keys()) if code.is_needed(key) else []
+            markers = [marker for marker in markers if _is_placeholder(holder.first_value(marker))]
+            if markers or (key in incomplete and code.is_made_if_missing(key)):
+                made_again = {key}.union(*map(code.made_with, markers))
+                if not has_weights(self._saved["nodes"], self._saved_values(node.path, holder.part, made_again)):
+                    left += [*markers, key]
+        return list(dict.fromkeys(left))
+
+    def _is_incomplete(self, value: Any) -> bool:
+        """Whether a saved value leads to a new object that lacks an attribute which its code needs."""
+        numbers = reachable(self._saved["nodes"], [value]) & self._incomplete.keys() if self._incomplete else ()
+        lacking = {(kind, tuple(names)) for kind, names in map(self._incomplete.__getitem__, numbers)}
+        return any(any(map(first_use.of_class(kind).is_needed, names)) for kind, names in lacking)
+
+    def _saved_values(self, path: Path, part: str, names: Container[str]) -> Iterator[Any]:
+        """Yields the saved values of some attributes of the object at ``path``, which may be layers or parameters."""
+        places = {path, *((*path, part, table) for table in STRUCTURE)}
+        for place, _, keys, values, _ in self._saved["changes"]:
+            if place in places and keys:
+                yield from (value for key, value in zip(keys, values, strict=True) if type(key) is str and key in names)
 
     def _old(self, path: Path) -> Any:
         node = self._baseline.resolve(path)
@@ -242,8 +290,11 @@ class VariableReader:
         try:
             for part in parts.keys() & kinds.parts_of(kind):
                 self._fill(thing, part, *parts[part])
-            if not is_there and kind in self._helpers and set(parts[kinds.ATTRIBUTES][0]) - vars(thing).keys():
-                raise _Missing
+            names = () if is_there else parts.get(kinds.ATTRIBUTES, ((),))[0]
+            if lacking := [name for name in names if name not in kinds.attributes_of(thing)]:
+                self._incomplete[number] = kind, lacking
+                if kind in self._helpers:
+                    raise _Missing
         except _Missing:
             del self._made[number]
             raise
@@ -401,6 +452,11 @@ def _kept(present: Any, *, is_loss: bool) -> Any:
     if present is MISSING:
         raise _Missing(is_loss=is_loss)
     return present
+
+
+def _is_placeholder(value: Any) -> bool:
+    """Whether the setup's value of an attribute can stand for "not created yet"."""
+    return value is MISSING or type(value) in SCALARS or (type(value) in kinds.CONTAINERS and not value)
 
 
 def _member(module: str, kind: str, name: str) -> Any:

@@ -86,6 +86,13 @@ class Scopes:
         module = sys.modules.get(scope.removeprefix("module ")) if scope.startswith("module ") else None
         return self._modules[scope][0] if scope in self._modules else vars(module) if module else {}
 
+    def source_of(self, scope: str) -> tuple[str, str | None]:
+        """Returns the file of a scope, and the name of its function. That is None for a module."""
+        frame = dict(self._frames()).get(scope)
+        if frame and _is_function(frame):
+            return frame.f_code.co_filename, frame.f_code.co_name
+        return frame.f_code.co_filename if frame else str(self.globals_of(scope).get("__file__", "")), None
+
     def assign(self, scope: str, values: Mapping[str, Any]) -> None:
         """Assigns variables in ``scope``, skipping functions that are not running and locals that no longer exist."""
         frame = dict(self._frames()).get(scope)

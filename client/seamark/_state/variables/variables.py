@@ -265,8 +265,11 @@ class Variables:
         shared = {number: parts[place] for number, place in saved.get("shared", {}).items() if place in parts}
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
-        self._lost = names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
-        self.restored_names = tuple(name for name in dict.fromkeys(map(shown, _paths_in(saved))) if name not in names)
+        names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
+        as_made = list(map(shown, second.left_as_made))
+        SUSPECTS.add_lost(as_made, "left as the setup made it, because a part that belongs to it can't be restored")
+        self._lost = [*names, *as_made]
+        self.restored_names = tuple(n for n in dict.fromkeys(map(shown, _paths_in(saved))) if n not in self._lost)
         if second.has_lost_weights and names:
             raise RestartAbort(
                 f"the run can't resume, because the weights in {some(names, ', ')} can't be restored: the script has "
