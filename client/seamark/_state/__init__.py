@@ -9,9 +9,9 @@ position. For loops with commits, ``own_state`` holds the small objects. Both ki
 state, ``random_numbers``.
 
 ``loop_position`` defines the loop position, ``variables`` saves the script's variables, and ``megatron`` saves
-Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, ``unchanged`` omits frozen weights, and
-``finite`` detects NaN and inf. During a restore, ``in_place`` preserves tensor addresses and ``restore_check`` verifies
-the result.
+Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, ``unchanged`` omits frozen weights,
+``last_bits`` compares them across hardware, and ``finite`` detects NaN and inf. During a restore, ``in_place``
+preserves tensor addresses and ``restore_check`` verifies the result.
 
 ``layout`` finds ranks with identical state, ``resharding`` redistributes a state to a different set of ranks, and
 ``transfer`` sends a state between ranks.

@@ -147,8 +147,12 @@ class Metadata(TypedDict, total=False):
     """Whether a framework's training has ended, and the counters of its loop."""
     frozen_weights: tuple[Any, ...] | None
     """A fingerprint of the omitted frozen weights, to check that a new process has loaded the same weights."""
+    frozen_sketches: list[tuple[int, int, bytes]]
+    """For each of these weights: its checksum, the length of its byte sample, and its sketch (``last_bits.py``)."""
     unchanged: dict[str, dict[str, int]]
     """By entry and name, the checksums of the tensors that a custom loop has left out (``unchanged.py``)."""
+    unchanged_sketches: dict[str, dict[str, bytes]]
+    """The sketches of the same tensors (``last_bits.py``)."""
     failures: tuple[Any, ...]
     """The fields of ``Failures``, by which a later job chooses its intervals."""
     longest_pause: float

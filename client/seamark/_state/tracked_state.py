@@ -31,13 +31,13 @@ from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepa
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
-from seamark._state.variables import leave_out
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._torch.modules import all_buffers, non_persistent_buffers
 from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
 from seamark._worker.hangs.stall_timeouts import PAUSES
+from seamark._worker.suspects import SUSPECTS
 
 HOOKS = "state of DDP's communication hook"
 
@@ -336,12 +336,10 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
 
 
 def _wanted(saved: Any) -> Any:
-    """Returns an object's saved state without the trainer's attributes that ``SEAMARK_LEAVE_OUT`` names."""
-    if not leave_out.left_out().names or not isinstance(saved, dict):
+    """Returns an object's saved state without the trainer's attributes that the restore has left out and named."""
+    if not SUSPECTS.lost or not isinstance(saved, dict):
         return saved
-    return {
-        key: value for key, value in saved.items() if "." not in str(key) or not leave_out.left_out().covers(str(key))
-    }
+    return {key: value for key, value in saved.items() if key not in SUSPECTS.lost}
 
 
 def _has_torch_state(thing: object) -> bool:

@@ -2,6 +2,9 @@
 
 The script loads them again after a failure. But ``requires_grad=False`` promises nothing: an EMA has it too, and a
 layer may be unfrozen later. So each snapshot compares their checksums, and includes the tensors that have changed.
+
+Another CPU or GPU computes a table, such as that of positions, with other last bits. Small tables are therefore saved,
+and a tensor that is left out may differ by as much as ``last_bits`` allows.
 """
 
 from __future__ import annotations
@@ -13,15 +16,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from seamark._base.environment import KEEP_FROZEN
+from seamark._base.environment import KEEP_FROZEN, LEAVE_OUT
 from seamark._base.exceptions import RestartAbort
 from seamark._state.checksums import content_of
+from seamark._state.last_bits import Sketcher, name_other_last_bits
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.training_state import TrainingState
+from seamark._state.variables import leave_out
 from seamark._torch.group import gather, world_size
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import has_memory, is_sharded, local, version_of
+from seamark._worker.suspects import SUSPECTS
 
 LEAST_BYTES = 16 << 20
 """The minimum total size of frozen tensors, in bytes, for which they are omitted from snapshots."""
@@ -30,6 +36,8 @@ LEAST_BUFFER = 64 << 10
 
 Quantized models keep weights in buffers; smaller buffers are usually statistics.
 """
+MOST_TABLE_BYTES = 16 << 20
+"""The maximum total size of floating-point buffers, in bytes, for which they are saved although they are frozen."""
 
 Samples = Mapping[int, tuple[int, int]]
 
@@ -39,7 +47,13 @@ def sample_frozen(models: Iterable[nn.Module]) -> Samples:
     frozen = {id(tensor): tensor for model in models for tensor in _frozen_in(model)}
     is_large = sum(tensor.numel() * tensor.itemsize for tensor in frozen.values()) >= LEAST_BYTES
     is_wanted = is_large and os.environ.get(KEEP_FROZEN, "") in ("", "0")
-    return {key: _sample(tensor) for key, tensor in frozen.items()} if is_wanted else {}
+    tables = {key: tensor.numel() * tensor.itemsize for key, tensor in frozen.items() if _may_be_table(tensor)}
+    saved = tables if sum(tables.values()) <= MOST_TABLE_BYTES else {}
+    return {key: _sample(tensor) for key, tensor in frozen.items() if key not in saved} if is_wanted else {}
+
+
+def _may_be_table(tensor: torch.Tensor) -> bool:
+    return not isinstance(tensor, nn.Parameter) and (tensor.is_floating_point() or tensor.is_complex())
 
 
 def _frozen_in(model: nn.Module) -> Iterator[torch.Tensor]:
@@ -61,6 +75,8 @@ class UnchangedTensors:
             for place, tensor in (self._tensors().items() if samples else ())
             if samples and id(tensor) in samples and samples[id(tensor)] == _sample(tensor)
         }
+        tensors, sketcher = self._tensors() if self._checksums else {}, Sketcher()
+        self._sketches = {place: sketcher.sketch(local(tensors[place])) for place in self._checksums}
 
     def left_out_of(self, packed: PackedState) -> PackedState:
         """Replaces unchanged frozen tensors in ``packed`` with checksums. Once changed, a tensor is always saved."""
@@ -71,15 +87,16 @@ class UnchangedTensors:
                 del packed[entry][name]
             else:
                 del self._checksums[entry, name]
-        return packed | entries(unchanged=unchanged) if unchanged else packed
+        sketches = {entry: {name: self._sketches[entry, name] for name in names} for entry, names in unchanged.items()}
+        return packed | entries(unchanged=unchanged, unchanged_sketches=sketches) if unchanged else packed
 
     def put_into(self, saved: PackedState, where: str) -> PackedState:
         """Fills in the frozen tensors that a saved state omits, from this process. Must be called on all ranks.
 
         Raises:
-            RestartAbort: the tensors differ from those with which the state was saved.
+            RestartAbort: the tensors differ by more than their last bits from those with which the state was saved.
         """
-        own, problem = metadata(saved), ""
+        own, problem, near, sketcher = metadata(saved), "", list[str](), Sketcher()
         tensors, whole = self._tensors() if "unchanged" in own else {}, dict[str, Any](saved)
         for entry, checksums in own.get("unchanged", {}).items():
             whole[entry] = dict(saved.get(entry, {}))
@@ -87,8 +104,16 @@ class UnchangedTensors:
                 whole[entry][name] = tensor = local(tensors[entry, name]).detach()
                 is_other_shard = is_sharded(tensors[entry, name]) and own["generators"][1] != world_size()
                 found = self._checksums.get((entry, name)) or content_of(tensor).checksum
-                if found != checksums[name] and not is_other_shard:
-                    problem = f"{entry.removesuffix(BUFFERS)}.{name}"
+                if found == checksums[name] or is_other_shard:
+                    continue
+                shown = f"{entry.removesuffix(BUFFERS)}.{name}"
+                sketch = own.get("unchanged_sketches", {}).get(entry, {}).get(name, b"")
+                if leave_out.left_out().covers(shown):
+                    SUSPECTS.add_lost([shown], leave_out.REASON)
+                elif sketcher.is_near(tensor, sketch, is_buffer=entry.endswith(BUFFERS)):
+                    near.append(shown)
+                else:
+                    problem = shown
         # The script may have loaded the others from its own checkpoint, which a later process need not find.
         left_out = own.get("unchanged", {})
         self._checksums = {at: known for at, known in self._checksums.items() if at[1] in left_out.get(at[0], ())}
@@ -96,8 +121,10 @@ class UnchangedTensors:
             raise RestartAbort(
                 f"the run can't resume from {where}: the frozen tensor {name} has other values than at the first "
                 "start, and snapshots leave frozen tensors out. Load the same model, with the same seed. For a "
-                f"script that can't, start again with {KEEP_FROZEN}=1"
+                f"script that can't, start again with {KEEP_FROZEN}=1. To resume with the new values of this tensor, "
+                f"add its name to {LEAVE_OUT}"
             )
+        name_other_last_bits(near)
         return whole
 
     def _tensors(self) -> dict[tuple[str, str], torch.Tensor]:

@@ -23,6 +23,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+REASON = "left as the setup made it, because something that is created with it can't be restored"
 MOST_CALLS = 3
 """The number of calls that may lie between a guard and the code that it guards."""
 

@@ -15,7 +15,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
-from seamark._state.variables import kinds, leave_out
+from seamark._state.variables import first_use, kinds, leave_out
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
@@ -267,7 +267,7 @@ class Variables:
         second.apply(keeps_locals=is_other_rank)
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         as_made = list(map(shown, second.left_as_made))
-        SUSPECTS.add_lost(as_made, "left as the setup made it, because a part that belongs to it can't be restored")
+        SUSPECTS.add_lost(as_made, first_use.REASON)
         self._lost = [*names, *as_made]
         self.restored_names = tuple(n for n in dict.fromkeys(map(shown, _paths_in(saved))) if n not in self._lost)
         if second.has_lost_weights and names:

@@ -24,7 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
-from seamark._state.variables import leave_out
+from seamark._state.variables import first_use, leave_out
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
@@ -119,13 +119,30 @@ class AttributeState:
             if first and not first.is_opaque and not first.has_tensors and path not in self._lost
             if _read(value).has_tensors or _read(value).value != first.value
         }
+        markers = self._markers(state)
         for path, saved in (unchanged | dict(state)).items():
             owner, _, name = path.rpartition(".")
             if self._left_out.covers(path):
                 SUSPECTS.add_lost([path], leave_out.REASON)
+            elif path in markers and path in state:
+                SUSPECTS.add_lost([path], first_use.REASON)
             elif owner in self._holders:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
+
+    def _markers(self, state: Mapping[str, Any]) -> set[str]:
+        """Returns the attributes whose saved values would keep the script from creating a lost one again."""
+        found = set()
+        for owner, _, name in (path.rpartition(".") for path in state[LOST]):
+            thing = self._holders[owner].thing if owner in self._holders else None
+            if thing is not None and vars(thing).get(name) is None:
+                code = first_use.of_class(type(thing))
+                markers = code.markers_of(name) if code.is_needed(name) else set()
+                weights = thing.named_parameters() if isinstance(thing, nn.Module) else ()
+                trained = {key.partition(".")[0] for key, weight in weights if weight.requires_grad}
+                if not any(code.made_with(marker) & trained for marker in markers):
+                    found |= {f"{owner}.{marker}" for marker in markers}
+        return found
 
     @never_compiled
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:

@@ -1,12 +1,13 @@
 """Verifies frozen pretrained weights, such as the base model in LoRA, which snapshots omit.
 
 Frozen weights are often a hundred times larger than the rest of the state, and the script reloads them after a failure.
-So a snapshot stores only enough to check that the restarted process has the same weights.
+So a snapshot stores only enough to check that the restarted process has the same weights. They may differ in
+their last bits, as a table does that another CPU or GPU has computed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ import torch
 from seamark._base.exceptions import RestartAbort
 from seamark._state.checksums import checksum
 from seamark._state.encoding import bytes_of
+from seamark._state.last_bits import Sketcher, name_other_last_bits
 from seamark._torch.group import on_all_ranks, world_size
 from seamark._torch.tensors import addresses_of, is_sharded, local, plain_parts, version_of
 
@@ -23,14 +25,23 @@ SAMPLE_BYTES = 64
 class FrozenWeights:
     """Fingerprints the frozen weights that are excluded from the saved state.
 
+    Args:
+        weights: the frozen tensors.
+        names: their names in messages, by ``id()``.
+
     Attributes:
         ids: the ``id()`` of each frozen tensor.
     """
 
-    def __init__(self, weights: Iterable[torch.Tensor]) -> None:
-        self._weights = list(weights)
+    def __init__(self, weights: Iterable[torch.Tensor], names: Mapping[int, str] | None = None) -> None:
+        self._weights, self._names = list(weights), names or {}
         self.ids = set(map(id, self._weights))
         self._checksums = {id(weight): (_version(weight), _checksum_of(weight)) for weight in self._weights}
+        sketcher = Sketcher()
+        self._sketches = {
+            id(weight): (self._checksums[id(weight)][1], _sample_bytes(weight), _sketch_of(weight, sketcher))
+            for weight in self._weights
+        }
         self._addresses: list[int] = []
         self._views: list[torch.Tensor] = []
 
@@ -38,23 +49,47 @@ class FrozenWeights:
         """Returns the world size, the weights' checksum and a byte sample of each weight, or None without weights."""
         return (world_size(), self._checksum(), self._sample()) if self._weights else None
 
-    def check(self, saved: Any, step: int, directory: str) -> None:
+    def sketches(self) -> list[tuple[int, int, bytes]]:
+        """Returns ``Metadata.frozen_sketches``. Call it after `packed`."""
+        return [self._sketches[id(weight)] for weight in self._weights]
+
+    def check(self, saved: Any, step: int, directory: str, sketches: Sequence[tuple[int, int, bytes]] = ()) -> None:
         """Aborts the job if the state was saved with different frozen weights. All ranks must call it."""
         ranks, total, sample = saved or (world_size(), 0, None)
         is_same = total == self._checksum() and (sample is None or torch.equal(sample, self._sample().cpu()))
-        if not on_all_ranks(is_same or (ranks != world_size() and any(map(is_sharded, self._weights)))):
+        is_same = is_same or (ranks != world_size() and any(map(is_sharded, self._weights)))
+        near = [] if is_same else self._with_other_last_bits(sample, sketches)
+        if not on_all_ranks(is_same or bool(near)):
             raise RestartAbort(
                 f"the run can't resume from step {step}: its frozen weights differ from the ones that the script has "
                 "just loaded, and snapshots don't include frozen weights. Load the same model, and set a seed before "
                 "creating it. If training changes these weights, add the callback AutoResume(keep_frozen=True)"
                 + (directory and f". To start again, remove {directory}")
             )
+        name_other_last_bits(near)
+
+    def _with_other_last_bits(self, sample: Any, sketches: Sequence[tuple[int, int, bytes]]) -> list[str]:
+        """Returns the names of the weights that differ, or none if one of them differs by more than its last bits."""
+        sizes = [size for _, size, _ in sketches]
+        if not sizes or sizes != [size for _, size, _ in self.sketches()] or sum(sizes) != len(sample):
+            return []
+        names, sketcher = [], Sketcher()
+        samples = zip(sample.split(sizes), self._sample().cpu().split(sizes), strict=True)
+        for weight, (total, _, sketch), (before, now) in zip(self._weights, sketches, samples, strict=True):
+            if total != self._checksums[id(weight)][1] and sketcher.is_near(local(weight), sketch):
+                names.append(self._names.get(id(weight), "weight"))
+            elif total != self._checksums[id(weight)][1] or not torch.equal(before, now):
+                return []
+        return names
 
     def _checksum(self) -> int:
         """Returns the checksum of all frozen weights, rereading only those whose version counter has changed."""
         for weight in self._weights:
             if (version := _version(weight)) != self._checksums[id(weight)][0]:
                 self._checksums[id(weight)] = version, _checksum_of(weight)
+                if (total := self._checksums[id(weight)][1]) != self._sketches[id(weight)][0]:
+                    # The script has changed this weight, so no other hardware can explain a difference.
+                    self._sketches[id(weight)] = total, _sample_bytes(weight), b""
         return sum(own for _, own in self._checksums.values())
 
     def _sample(self) -> torch.Tensor:
@@ -74,6 +109,17 @@ class FrozenWeights:
 
 def _checksum_of(weight: torch.Tensor) -> int:
     return sum(checksum(local(part)) for part in plain_parts(weight))
+
+
+def _sample_bytes(weight: torch.Tensor) -> int:
+    sizes = (local(part).numel() * part.itemsize for part in plain_parts(weight))
+    return sum(min(size - size // 2, SAMPLE_BYTES) for size in sizes)
+
+
+def _sketch_of(weight: torch.Tensor, sketcher: Sketcher) -> bytes:
+    """Returns the sketch of a weight. A quantized one has none."""
+    parts = list(plain_parts(weight))
+    return sketcher.sketch(local(weight)) if len(parts) == 1 and parts[0].dtype == weight.dtype else b""
 
 
 def _version(weight: torch.Tensor) -> int:

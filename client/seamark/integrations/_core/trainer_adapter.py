@@ -186,7 +186,7 @@ class TrainerAdapter:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
         with refused_together():
-            self._beside, self._frozen = beside, FrozenWeights(frozen)
+            self._beside, self._frozen = beside, FrozenWeights(frozen, _names_of_weights(objects))
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
             # A checkpoint that the framework has loaded has changed the objects.
@@ -201,7 +201,9 @@ class TrainerAdapter:
             max_overhead=self._max_overhead,
             loaded_step=step,
             built=built,
-            check=lambda saved, step: self._frozen.check(saved.get("frozen_weights"), step, self.directory),
+            check=lambda saved, step: self._frozen.check(
+                saved.get("frozen_weights"), step, self.directory, saved.get("frozen_sketches", ())
+            ),
         )
         if self.lifecycle.pending:
             self.has_ended, self.saved = self.lifecycle.pending.saved["loop"]
@@ -299,6 +301,8 @@ class TrainerAdapter:
 
     def _packed_loop(self) -> dict[str, Any]:
         own = entries(loop=(self.has_ended, self._beside()), frozen_weights=self._frozen.packed())
+        if sketches := self._frozen.sketches():
+            own |= entries(frozen_sketches=sketches)
         return own | self._position.packed_epoch() | (packed_files() if RUN.pid else {})
 
     def _note_end(self, *, has_ended: bool) -> None:
@@ -327,6 +331,11 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
         "the trainer's output directory has a date in its name. If a later run gets another directory, it starts at "
         f"step 0. To continue this run, {also}start the later one with --env {TRAINER_DIR}={shlex.quote(output)}"
     )
+
+
+def _names_of_weights(objects: Mapping[str, Any]) -> dict[int, str]:
+    models = ((name, thing) for name, thing in objects.items() if isinstance(thing, nn.Module))
+    return {id(weight): key for name, model in models for key, weight in model.named_parameters(prefix=name)}
 
 
 def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Iterable[object]) -> Baseline:

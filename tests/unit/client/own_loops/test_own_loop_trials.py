@@ -415,7 +415,7 @@ def test_rare_snapshots_leave_the_result_of_the_plain_script(trial, tmp_path: Pa
 
 FROZEN = """
 base = torch.nn.Embedding(1 << 20, 4).requires_grad_(False)
-base.register_buffer("scales", torch.rand(1 << 18))
+base.register_buffer("codes", torch.randint(16, (1 << 18,)))
 base.late = torch.nn.Parameter(torch.zeros(4), requires_grad=False)
 total = 0.0"""
 WITH_FROZEN = SCRIPT.replace("total = 0.0", FROZEN).replace("torch.randn(4, 4)", "base.weight[:4] + base.late")
@@ -436,6 +436,24 @@ def test_other_frozen_weights_are_refused_unless_they_are_kept(trial, tmp_path, 
     variables = {"SEAMARK_KEEP_FROZEN": keeps}
     assert [trial(tmp_path, script, kill_at=moment, variables=variables) for moment in (13, 0)] == [KILLED, code]
     assert ("start again with SEAMARK_KEEP_FROZEN=1" in read(tmp_path)) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("changed", "factor", "left_out", "code", "is_named"),
+    [
+        ("table", "1.00001", "", 0, False),
+        ("weight", "1.0000002", "", 0, True),
+        ("weight", "1.0001", "", ABORTED, False),
+        ("weight", "1.0001", "base.weight", 0, False),
+    ],
+)
+def test_only_other_last_bits_are_accepted(trial, tmp_path, script, changed, factor, left_out, code, is_named) -> None:
+    table = 'base.register_buffer("table", torch.arange(1 << 16).sin())\nbase.late ='
+    script.write_text(source := WITH_FROZEN.replace("base.late =", table))
+    assert trial(tmp_path, script, kill_at=13) == KILLED
+    script.write_text(source.replace("base.late =", f"base.{changed}.data *= {factor}\nbase.late ="))
+    assert trial(tmp_path, script, variables={"SEAMARK_LEAVE_OUT": left_out}) == code
+    assert (f"frozen base.{changed} as the script has just computed it" in read(tmp_path)) == is_named
 
 
 @pytest.mark.parametrize("order", ["sampler=sampler", "shuffle=True, generator=generator"])

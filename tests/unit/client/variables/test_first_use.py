@@ -11,6 +11,7 @@ from torch import nn
 
 from seamark._state.variables import first_use
 from seamark._worker.suspects import SUSPECTS
+from seamark.integrations._core.attributes import AttributeState, Holder
 from support.variables import fresh_process, load, stored, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)
@@ -188,3 +189,12 @@ def test_variables_have_markers_too_but_a_step_is_none(tmp_path) -> None:
     )
     code = first_use.of_scope(str(script), None)
     assert (code.is_needed("log"), code.markers_of("log"), code.markers_of("plot")) == (True, {"has_log"}, set())
+
+
+def test_the_attributes_of_a_trainers_module_follow_the_same_rule() -> None:
+    first, second = ByFlagInHelper(), ByFlagInHelper()
+    saving, loading = (AttributeState({"Net": Holder(net, never=vars(nn.Module()))}, []) for net in (first, second))
+    first()
+    loading.load_state_dict(saving.state_dict())
+    second()
+    assert (second.calls, SUSPECTS.lost) == (2, ("Net.is_ready",))
