@@ -175,8 +175,8 @@ def values(hint: typing.Any) -> st.SearchStrategy[typing.Any]:
         return st.none() | st.one_of(values(argument) for argument in arguments if argument is not type(None))
     if origin is typing.Literal:
         return st.sampled_from(arguments)
-    if origin is list:
-        return st.lists(values(arguments[0]), min_size=limits.get("min_length", 0), max_size=2)
+    if origin in (list, tuple):
+        return st.lists(values(arguments[0]), min_size=limits.get("min_length", 0), max_size=2).map(origin)
     if origin is dict:
         return st.dictionaries(values(arguments[0]), values(arguments[1]), max_size=2)
     if hint is bool:

@@ -76,8 +76,8 @@ def _values(hint: typing.Any, only_for_people: bool) -> st.SearchStrategy[typing
         )
     if origin is typing.Literal:
         return st.sampled_from(arguments)
-    if origin is list:
-        return st.lists(_values(arguments[0], only_for_people), min_size=meta.min_length or 0, max_size=2)
+    if origin in (list, tuple):
+        return st.lists(_values(arguments[0], only_for_people), min_size=meta.min_length or 0, max_size=2).map(origin)
     if origin is dict:
         return st.dictionaries(*(_values(argument, only_for_people) for argument in arguments), max_size=2)
     if hint is bool:

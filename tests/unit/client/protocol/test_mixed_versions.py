@@ -70,6 +70,7 @@ NEW = {
         "Incident.standstill",
         "WorkersStopped.unknown",
     ),
+    *("JobStatus.checks", "JobStatus.recovered", "Incidents.checks", "CheckSummary", "ResumeCheck"),
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),
