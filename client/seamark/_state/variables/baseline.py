@@ -38,6 +38,8 @@ MOST_IN_LIBRARY = 500
 """The maximum number of objects inspected below a library object. Anything beyond is treated as library internals."""
 DEEPEST = 20
 """The maximum number of references followed from a variable, not counting references to submodules."""
+CACHES_OF_CLASSES = frozenset({"__slotnames__", "__annotations__"})
+"""The attributes that Python adds to a class at its first use, as when an instance is pickled or copied."""
 
 Path = tuple[Any, ...]
 MISSING: Any = object()
@@ -291,7 +293,8 @@ class Baseline:
         """Returns the attributes of ``thing`` that are torch or Python internals, and are not tracked."""
         kind, names = type(thing), kinds.attributes_of(thing)
         if issubclass(kind, type):
-            return {name for name in names if type(names[name]) is not types.FunctionType and _is_special(name)}
+            special = {name for name in names if type(names[name]) is not types.FunctionType and _is_special(name)}
+            return special | CACHES_OF_CLASSES
         if issubclass(kind, nn.Module):
             has_buckets = ("reducer" in names and has_reducer(thing)) or is_from(thing, DATA_PARALLEL)
             if id(thing) in self._wrappers or has_buckets:

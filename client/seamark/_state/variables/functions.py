@@ -7,6 +7,7 @@ itself or of `LIBRARIES`.
 from __future__ import annotations
 
 import dis
+import functools
 import inspect
 import sys
 import traceback
@@ -60,8 +61,7 @@ def name_of(function: FunctionType) -> CodeName:
 def restored(name: CodeName, slots: Mapping[str, Any]) -> FunctionType | None:
     """The function with this code, closure and defaults; None if this process can't make it."""
     module, qualified, checksum = name
-    outer = find_loaded(module, qualified.partition(".<locals>")[0])
-    outer = inspect.unwrap(outer) if type(outer) in (FunctionType, staticmethod, classmethod) else None
+    outer = _outermost(module, qualified)
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     running = [frame.f_code for frame in frames if frame.f_globals.get("__name__") == module]
     roots = [outer.__code__, *running] if type(outer) is FunctionType else running
@@ -73,6 +73,24 @@ def restored(name: CodeName, slots: Mapping[str, Any]) -> FunctionType | None:
     function.__kwdefaults__ = slots["__kwdefaults__"]
     # pickle takes a function only if it is the very object that its module has.
     return outer if type(outer) is FunctionType and outer.__code__ is code else function
+
+
+def is_constant(function: FunctionType, name: str) -> bool:
+    """Whether the variable ``name`` of a function's closure is known to be assigned only once."""
+    outer = _outermost(function.__globals__.get("__name__", ""), function.__code__.co_qualname)
+    return name == "__class__" or (type(outer) is FunctionType and _assigns_once(outer.__code__, name))
+
+
+@functools.cache
+def _assigns_once(outer: CodeType, name: str) -> bool:
+    owners = [code for code in codes_in(outer) if name in code.co_cellvars]
+    return bool(owners) and not any(_may_rebind(owner, (name,)) for owner in owners)
+
+
+def _outermost(module: str, qualified: str) -> Any:
+    """Returns the function of a module or class that defines the function with this name, or is that function."""
+    outer = find_loaded(module, qualified.partition(".<locals>")[0])
+    return inspect.unwrap(outer) if type(outer) in (FunctionType, staticmethod, classmethod) else None
 
 
 def _is_allowed(module: str, code: CodeType) -> bool:

@@ -37,11 +37,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import functions, kinds
-from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
+from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Path
+from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.leave_out import left_out
 from seamark._state.variables.watches import LongWatch, Watch
@@ -122,13 +124,14 @@ class VariableWriter:
         if names := self._wanted((scope, ATTRIBUTES), root.changed_keys(variables) if root else list(variables)):
             # A new variable with a function is from an import in the loop, which runs again.
             lost = [name for name in names if root and name in root.first and self._is_lost_function(variables[name])]
-            values = self._changed_values(self._room, (scope, ATTRIBUTES), {n: variables[n] for n in names}, lost)
+            changed = {name: variables[name] for name in names}
+            values = self._changed_values(self._room, (scope, ATTRIBUTES), changed, lost, root.first if root else {})
             self._changes.append(((scope,), ATTRIBUTES, names, values, []))
 
     def add_holder(self, holder: Contents) -> None:
         """Adds the changes in one part of a baseline object."""
         node, part, thing = holder.node, holder.part, holder.node.get()
-        if self._left_out.covers_path(node.path):
+        if self._left_out.covers_path(node.path) or has_its_first_hooks(holder):
             return
         room, items = self._of_data_sets if node.is_data_set else self._room, kinds.members(thing, part)
         if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
@@ -144,7 +147,7 @@ class VariableWriter:
             if lost and part == ATTRIBUTES and not is_users_class(type(thing)):
                 # A library sets such a function at its first use, and must not take that for done in a new process.
                 lost += [key for key in keys if holder.first_value(key) is None]
-            values = self._changed_values(room, (*node.path, part), {key: now[key] for key in keys}, lost)
+            values = self._changed_values(room, (*node.path, part), {key: now[key] for key in keys}, lost, holder.first)
             self._changes.append((node.path, part, keys, values, removed))
 
     def add_watched(self, number: int, watch: Watch) -> None:
@@ -168,15 +171,30 @@ class VariableWriter:
         """Returns the keys that the user has not left out, so that the others cost no time and cause no warning."""
         return [key for key in keys if not self._left_out.covers_path((*place, key))] if self._left_out.names else keys
 
-    def _changed_values(self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any]) -> list[Any]:
-        """Serializes the values in ``changed``.
+    def _changed_values(
+        self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any], first: Mapping[Any, Any]
+    ) -> list[Any]:
+        """Serializes the values in ``changed``, which replace those of the baseline in ``first``.
 
-        Keys in ``lost`` are omitted, and the new process warns about them unless it has set them again.
+        Keys in ``lost`` are omitted, and the new process names them as lost unless it has set them again.
         """
-        return [
-            ("left", 0) if key in lost else self._within(room, (*place, key), self.value, thing)
-            for key, thing in changed.items()
-        ]
+        values: list[Any] = []
+        for key, thing in changed.items():
+            if type(old := first.get(key)) is Node and are_equal(old.get(), thing):
+                values.append(("old", old.path))
+            elif (handles := handles_in(thing)) and not self._baseline.node_of(thing):
+                values.append(("left", 0) if any(map(self._is_of_saved_hook, handles)) else NOT_NEEDED)
+            else:
+                values.append(("left", 0) if key in lost else self._within(room, (*place, key), self.value, thing))
+        return values
+
+    def _is_of_saved_hook(self, handle: RemovableHandle) -> bool:
+        """Whether a restore registers this handle's hook, which no handle of the new process can then remove."""
+        hooks = handle.hooks_dict_ref() or {}
+        holder = (node := self._baseline.node_of(hooks)) and node.holders.get(ITEMS)
+        if not holder or handle.id not in hooks or handle.id in holder.first or has_its_first_hooks(holder):
+            return False
+        return not _is_wrapper(hooks[handle.id])
 
     def _is_lost_function(self, thing: Any) -> bool:
         """Whether ``thing`` is a library function, such as ``F.gelu``, that a saved state may not refer to."""
