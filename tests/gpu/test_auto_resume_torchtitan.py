@@ -120,7 +120,7 @@ def test_an_update_that_runs_no_hooks_has_snapshots_and_keeps_its_learning_rates
     terminal = train_with_faults(home, "backward:4,update:8", titan("captured_optimizer"), *PRELOAD, timeout=600.0)
     check_same_training(home / "out", train_plainly(home / "plain", titan("captured_optimizer")))
     assert count_notes(terminal) == 1, terminal
-    assert "it is not tested with CUDA graphs and torch.compile" in terminal
+    assert "CUDA graphs (not tested), torch.compile (not tested):" in next(home.rglob("rank_0.log")).read_text()
 
 
 def test_without_any_one_of_its_names_the_trainer_trains_with_one_note(tmp_path: Path) -> None:

@@ -95,8 +95,9 @@ def test_the_job_trains_without_each_name_and_says_what_is_unknown_or_not_tested
     for begin in ("this training runs without auto-resume", "the result may differ from that of an undisturbed run"):
         pattern = rf"{begin}, because Seamark does not know a part of Megatron-Core \S+ \([^)]*?(\w+)'?\)"
         assert re.findall(pattern, terminal) == list(NAMES), terminal
-    assert "not tested with Megatron-Core 0.99.0 and the loop of Megatron-LM:" in terminal
-    assert terminal.count("note:") - terminal.count("auto-resume is attached") == 2 * len(NAMES) + 1, terminal
+    untested = "Megatron-Core 0.99.0 (not tested), the loop of Megatron-LM (not tested):"
+    assert untested in next(home.rglob("rank_0.log")).read_text()
+    assert terminal.count("note:") - terminal.count("auto-resume is attached") == 2 * len(NAMES), terminal
 
 
 def test_in_a_checkout_only_the_loops_around_the_model_count_as_the_users(home: Path) -> None:

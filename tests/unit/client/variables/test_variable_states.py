@@ -24,29 +24,15 @@ import torch
 from torch import nn
 
 from seamark._base.exceptions import RestartAbort
-from seamark._state.encoding import pack, unpack
 from seamark._state.schema import LARGE_VARIABLES, metadata
 from seamark._state.variables import liveness, variables
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
-from seamark._worker.notices import tell_user
+from seamark._worker.suspects import SUSPECTS
+from support.variables import fresh_process, stored, variables_of
 
-
-@pytest.fixture(autouse=True)
-def _nothing_told_yet():
-    tell_user.cache_clear()
-
-
-def variables_of(root: object) -> Variables:
-    found = Variables(Baseline(Scopes(has_loop=False), {"root": root}, lambda _: False))
-    found.leave_to_state([], [])
-    return found
-
-
-def stored(state: dict) -> dict:
-    skeleton, tensors = pack(state)
-    return unpack(skeleton, lambda tensor: tensor.copy_(tensors.pop(0)))
+pytestmark = pytest.mark.usefixtures(fresh_process.__name__)
 
 
 def through_a_fault(make, change):
@@ -190,7 +176,7 @@ def test_weights_without_a_place_end_the_job() -> None:
 @pytest.mark.parametrize(
     "name", [("subprocess", "Popen"), ("os", "system"), ("this", "s"), ("tempfile", "_TemporaryFileCloser")]
 )
-def test_a_file_can_neither_call_nor_import_nor_make_what_it_likes(name: tuple[str, str], caplog) -> None:
+def test_a_file_can_neither_call_nor_import_nor_make_what_it_likes(name: tuple[str, str]) -> None:
     saving = variables_of(root := {})
     root["harm"] = Record(0.0, set())
     state = stored(saving.packed(tuple))
@@ -198,14 +184,14 @@ def test_a_file_can_neither_call_nor_import_nor_make_what_it_likes(name: tuple[s
     nodes[0] = ("object", name, *nodes[0][2:])
     variables_of(new := {}).load(state, lambda: None, is_other_rank=False)
     assert (new, "this" in sys.modules) == ({}, False)
-    assert "without what the loop had put into root['harm']" in caplog.text
+    assert SUSPECTS.lost == ("root['harm']",)
 
 
 @pytest.mark.parametrize("function", [nn.functional.gelu, nn.functional.silu, torch.tanh])
-def test_a_function_of_a_library_that_the_loop_has_chosen_is_named_as_lost(caplog, function) -> None:
+def test_a_function_of_a_library_that_the_loop_has_chosen_is_named_as_lost(function) -> None:
     new = through_a_fault(lambda: {"act": torch.relu, "n": 0}, lambda old: old.update(act=function, n=1))
     assert new == {"act": torch.relu, "n": 1}
-    assert "without what the loop had put into root['act']" in caplog.text
+    assert SUSPECTS.lost == ("root['act']",)
 
 
 def test_what_a_library_has_set_with_a_function_at_its_first_use_stays_unset() -> None:
@@ -276,7 +262,7 @@ NO_INPUTS = {
 
 @pytest.mark.parametrize("name", INPUTS | NO_INPUTS)
 @pytest.mark.parametrize("is_old", [False, True])
-def test_an_input_without_a_position_is_named_once_before_a_fault(name, is_old, tmp_path, caplog) -> None:
+def test_an_input_without_a_position_is_a_suspect_and_no_warning(name, is_old, tmp_path, caplog) -> None:
     (path := tmp_path / "lines").touch()
     with contextlib.ExitStack() as files:
         thing = (INPUTS | NO_INPUTS)[name](lambda mode: files.enter_context(path.open(mode)))
@@ -284,12 +270,22 @@ def test_an_input_without_a_position_is_named_once_before_a_fault(name, is_old, 
         root["source"] = thing
         found.packed(tuple)
         found.packed(tuple)
-    assert caplog.text.count("pipe or file in root['source']") == (name in INPUTS)
+    assert (list(SUSPECTS.possible), caplog.text) == (["root['source']"] if name in INPUTS else [], "")
 
 
-def test_that_note_hides_no_other_loss_in_the_same_variable(caplog) -> None:
+def test_a_suspect_hides_no_other_loss_in_the_same_variable(caplog) -> None:
     found = variables_of(root := {})
     for items in (iter("a"), iter("b")):
         root["source"] = [queue.Queue(), items]
         found.packed(tuple)
     assert "a fault would lose what the loop puts into root['source']" in caplog.text
+
+
+def test_an_iterator_that_may_begin_a_new_pass_by_itself_is_only_a_suspect(caplog) -> None:
+    methods = {"__iter__": lambda self: self.reset(), "__next__": lambda self: 0, "__module__": "numpy"}
+    objects = {"passes": type("Passes", (), methods)(), "letters": iter("ab")}
+    Variables(Baseline(Scopes(has_loop=False), objects, lambda _: False)).name_iterators((), "use a loader")
+    assert SUSPECTS.possible == ("passes", "letters")
+    assert [record.message.split(",")[0] for record in caplog.records] == [
+        "a snapshot does not have the position of letters"
+    ]
