@@ -27,7 +27,7 @@ from harness.lost_time import DAY, HOUR, Costs, Plan
 from harness.lost_time_report import markdown_table, percent, span
 from harness.provenance import REPOSITORY
 from harness.systems import TRAINING
-from seamark._storage.memory.limits import free_bytes
+from seamark._base.free_memory import free_bytes
 from whole_run import Record
 
 SYSTEMS = ("nothing", "seamark", "dcp")

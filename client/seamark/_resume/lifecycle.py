@@ -63,6 +63,9 @@ class LoopRecord:
     def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
         """Raises RestartAbort if the saved state belongs to a run whose objects were ``built`` differently."""
 
+    def before_restore(self, saved: Metadata, reached: int) -> None:
+        """Notes, on all ranks, that ``saved`` will be restored after a failure with ``reached`` steps done."""
+
     def name_earlier_run(self) -> None:
         """Tells the user how to discard the state that an earlier job has left."""
 
@@ -149,6 +152,7 @@ class Lifecycle:
             self._duties = Duties(run, state, duties, is_optional=self._on_give_up is not None)
             if found:
                 check(saved, found.step)
+                record.before_restore(saved, max(found.step, run.snapshots.failed_step))
                 self.pending = PendingState(found, state, run)
                 if run.continues_earlier_run:
                     record.name_earlier_run()

@@ -133,11 +133,14 @@ _common = frozenset.intersection
 
 def of_class(kind: type) -> FirstUse:
     """Returns the uses of attributes in the methods of ``kind``, and in the functions of its files and the script."""
-    bases = [base for base in kind.__mro__ if str(base.__module__).partition(".")[0] != "torch"]
-    modules = {"__main__", *(str(base.__module__) for base in bases)}
-    files = {str(getattr(sys.modules.get(name), "__file__", "")) for name in modules}
-    owners = {"", *(base.__name__ for base in bases)}
-    return FirstUse((use for file in files for owner, use in _uses_in(file) if owner in owners), ".")
+    owners = {"", *(base.__name__ for base in kind.__mro__)}
+    return FirstUse((use for file in files_of(kind) for owner, use in _uses_in(file) if owner in owners), ".")
+
+
+def files_of(kind: type) -> set[str]:
+    """Returns the script's file, and the files that define ``kind`` and its bases, except those of torch."""
+    modules = (name for base in kind.__mro__ if (name := str(base.__module__)).partition(".")[0] != "torch")
+    return {str(getattr(sys.modules.get(name), "__file__", "")) for name in ("__main__", *modules)}
 
 
 def of_scope(file: str, function: str | None) -> FirstUse:

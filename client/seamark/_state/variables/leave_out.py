@@ -30,6 +30,10 @@ class LeftOut:
         self.used: set[str] = set()
         self._is_checked = not self.names
 
+    def add(self, names: Iterable[str]) -> None:
+        """Leaves out further variables in this process."""
+        self.names = tuple(dict.fromkeys((*self.names, *names)))
+
     def covers(self, name: str) -> bool:
         """Whether the variable, attribute or item ``name`` is left out."""
         found = [own for own in self.names if _is_within(name, own)]

@@ -18,6 +18,7 @@ from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import first_use, kinds, leave_out
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
+from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
@@ -124,6 +125,12 @@ class Variables:
                 large[number] = saved["tensors"].pop(number)
         if initial := list(self._initial_numbers(saved["changes"])):
             saved["initial"] = initial
+        for path, (size, thing) in writer.sizes.items():
+            # Scopes and ``shown`` can give two variables one name, and only a large one matters.
+            if size >= SMALL.bytes:
+                GROWTH.measure(shown(path), size, functools.partial(self._is_unbounded, path, thing))
+        if growing := [name for name in sorted(GROWTH.named) if not leave_out.left_out().covers(name)]:
+            saved["growing"] = growing
         if clocks := self.clocks.packed():
             saved["clocks"] = clocks
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
@@ -181,6 +188,13 @@ class Variables:
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
                 writer.add_iterator(baseline.nodes[number].path, positions[number][1])
         return writer
+
+    def _is_unbounded(self, path: Path, thing: Any) -> bool:
+        """Whether no code shortens the container at ``path``. A function that the loop calls gets new variables."""
+        if (owner := self.baseline.resolve(path[:-2])) is None or path[-2] != kinds.ATTRIBUTES:
+            return False
+        files = first_use.files_of(type(owner.get())) if owner.parent else [self.baseline.scopes.source_of(path[0])[0]]
+        return is_never_shortened(thing, str(path[-1]), files)
 
     def _initial_numbers(self, changes: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
         """Yields changes that reset modified numeric variables and attributes to their values at loop start."""
@@ -248,6 +262,7 @@ class Variables:
             load_objects()
             return
         SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
+        GROWTH.named.update(saved.get("growing", ()))
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
         # an iterator on its way.

@@ -22,7 +22,8 @@ shared   only if a node is a part of an optimizer's state: by its number, the op
          the parameter, and the key. Without a key, it is the parameter's whole entry
 =======  =====================================================================================================
 
-With ``SEAMARK_LEAVE_OUT``, the key "left_out" has the names that the result lacks for that reason.
+With ``SEAMARK_LEAVE_OUT``, the key "left_out" has the names that the result lacks for that reason. A snapshot's key
+"growing" has the names of the variables that grow without bound.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ class VariableWriter:
 
     Attributes:
         left: maps the path of each incompletely saved value to the reason and a signature for detecting changes.
+        sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
         inputs: the paths of variables that refer to a new queue, pipe or input file.
     """
 
@@ -105,6 +107,7 @@ class VariableWriter:
         self._path: Path = ()
         self._values = self._bytes = 0.0
         self.left: dict[Path, tuple[str, object]] = {}
+        self.sizes: dict[Path, tuple[int, Any]] = {}
         self.inputs: list[Path] = []
 
     def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
@@ -217,11 +220,14 @@ class VariableWriter:
             return thing
         self._path, (self._values, self._bytes), nodes, tensors = path, room, len(self._nodes), len(self._tensors)
         try:
-            return write(thing)
+            written = write(thing)
         except (_TooLarge, RecursionError):
             del self._nodes[nodes:], self._tensors[tensors:]
             self._written = {key: entry for key, entry in self._written.items() if entry[0] < nodes}
             return self._left(thing, "is too large")
+        if len(self._tensors) > tensors:
+            self.sizes[path] = sum(tensor.nbytes for tensor in self._tensors[tensors:]), thing
+        return written
 
     def _left(self, thing: Any, why: str) -> tuple[str, int]:
         size = len(thing) if type(thing) in kinds.CONTAINERS else 0

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-import psutil
+from seamark._base.free_memory import free_bytes
 
 MEMORY_SETTING = "SEAMARK_SNAPSHOT_MEGABYTES"
 MOST_SLOTS = 5
@@ -123,28 +121,3 @@ def is_memory_short(used: int) -> bool:
     A budget that the user has set is left alone.
     """
     return used > 1.75 * allowed_bytes(used)
-
-
-def free_bytes(cgroups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> int:
-    """Returns how many bytes this process can allocate before its host, container or Slurm job runs out of memory."""
-    free: int = psutil.virtual_memory().available
-    for _, controllers, path in (line.split(":", 2) for line in (own.read_text() if own.exists() else "").splitlines()):
-        if not controllers:
-            mount, files, cache = cgroups, ("memory.max", "memory.current"), "{}_file"
-        elif "memory" in controllers.split(","):
-            mount, files, cache = (
-                cgroups / "memory",
-                ("memory.limit_in_bytes", "memory.usage_in_bytes"),
-                "total_{}_file",
-            )
-        else:
-            continue
-        group = Path(path.lstrip("/"))
-        for directory in (mount / part for part in (group, *group.parents)):
-            # Without a limit, the file is missing or has the word "max".
-            with contextlib.suppress(OSError, ValueError, KeyError):
-                limit, usage = (int((directory / name).read_text()) for name in files)
-                counts = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
-                cached = sum(int(counts[cache.format(kind)]) for kind in ("active", "inactive"))
-                free = min(free, limit - usage + cached)
-    return max(free, 0)

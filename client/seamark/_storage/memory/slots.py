@@ -19,8 +19,8 @@ from collections.abc import Callable, Collection
 
 import torch
 
+from seamark._base.free_memory import free_bytes
 from seamark._storage.memory.description import PREFIX, Description, decode
-from seamark._storage.memory.limits import free_bytes
 from seamark._storage.memory.retention import Version
 from seamark._torch.background import Background
 from seamark._torch.gpu import allow_calls_during_capture

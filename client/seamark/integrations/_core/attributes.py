@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
 from seamark._state.variables import first_use, leave_out
+from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
@@ -101,6 +103,8 @@ class AttributeState:
             first = self._first.get(path)
             # Avoid traversing a large object again in each step.
             now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value)
+            if now.has_tensors:
+                GROWTH.measure(path, now.tensor_bytes, functools.partial(self._is_unbounded, path, value))
             if not now.is_opaque:
                 if is_wanted or now.has_tensors or first is None or first.has_tensors or now.value != first.value:
                     state[path] = now.value
@@ -129,6 +133,10 @@ class AttributeState:
             elif owner in self._holders:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
+
+    def _is_unbounded(self, path: str, value: Any) -> bool:
+        owner, _, name = path.rpartition(".")
+        return is_never_shortened(value, name, first_use.files_of(type(self._holders[owner].thing)))
 
     def _markers(self, state: Mapping[str, Any]) -> set[str]:
         """Returns the attributes whose saved values would keep the script from creating a lost one again."""
@@ -204,6 +212,7 @@ class _Reading(NamedTuple):
     value: Any
     has_tensors: bool = False
     is_opaque: bool = False
+    tensor_bytes: int = 0
 
 
 def _read(thing: Any) -> _Reading:
@@ -211,7 +220,7 @@ def _read(thing: Any) -> _Reading:
         return _Reading(thing, thing)
     encoder = _Encoder()
     try:
-        return _Reading(thing, encoder.encoded(thing), encoder.has_tensors)
+        return _Reading(thing, encoder.encoded(thing), encoder.has_tensors, tensor_bytes=encoder.tensor_bytes)
     except (_Opaque, RecursionError):
         return _opaque(thing)
 
@@ -229,7 +238,7 @@ class _Encoder:
     """Prepares a value for ``pack``: scalars, and tuples that begin with a type's name. Tensors are not copied."""
 
     def __init__(self) -> None:
-        self.has_tensors = False
+        self.has_tensors, self.tensor_bytes = False, 0
         self._room = float(MOST_VALUES)
 
     def encoded(self, value: Any) -> Any:
@@ -248,7 +257,7 @@ class _Encoder:
             self._use(value.size / 100)
             return "numpy", value.tobytes(), (value.dtype.str, value.shape, issubclass(kind, np.generic))
         if issubclass(kind, torch.Tensor) and not issubclass(kind, nn.Parameter) and _is_dense(value):
-            self.has_tensors = True
+            self.has_tensors, self.tensor_bytes = True, self.tensor_bytes + local(value).nbytes
             return "tensor", local(value), None
         if kind.__name__ in ("Generator", "Random", "RandomState") and (generator := as_value(value)):
             return "generator", self.encoded(generator.state_dict()), None

@@ -83,6 +83,7 @@ def _watch_processes() -> None:
 
     def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
         code = run(*arguments, **named)
+        RUN.note_own_exit()
         # A child of mp.spawn ends with 0 also when it is interrupted, because its parent has died.
         if code != 0 or not module.parent_process().is_alive():
             RUN.keep_state()

@@ -1,7 +1,7 @@
 """Makes a script restarted by ``--auto-resume`` continue the same *run*, with a custom loop or a trainer.
 
-A run starts with the first job of a command and ends when the script finishes. Only ``trainings`` and ``time_stamps``
-import torch.
+A run starts with the first job of a command and ends when the script finishes. Only ``trainings``, ``leaks`` and
+``time_stamps`` import torch.
 
 names         pure rules for a run's identity, and for names that contain a time or a number
 record        the stored format of the run's history
@@ -16,5 +16,6 @@ loggers       resumes Weights & Biases, MLflow and TensorBoard runs
 fingerprint   decides whether a saved state belongs to this run
 run           manages this process's run, from the start of the script to its exit
 trainings     the collective operations at the start of a training loop
+leaks         leaves out a growing variable that kills each process which restores it
 time_stamps   restores the original values of variables that hold a timestamp taken during setup
 """

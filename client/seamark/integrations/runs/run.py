@@ -40,6 +40,8 @@ from seamark.integrations.runs.stored_records import has_peers
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
+KILLS = "kills with a leak"
+"""The name of the note that has the fields of ``leaks.Kills``."""
 """The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
 
 
@@ -83,6 +85,7 @@ class ScriptRun:
         if not self.pid:
             # Registered first, it runs after the functions with which the script's loggers close their files.
             atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
+            atexit.register(self.note_own_exit)
         self.pid, self._argv, self._set, self.sources = os.getpid(), list(command), -1, Sources()
         # A script that starts its own ranks has no rank yet, or is the only worker.
         self._may_start_ranks = (
@@ -312,6 +315,11 @@ class ScriptRun:
         # A shell script may also call this program for another purpose.
         is_same = self.trainings or self.saved[-1].command == self.command or not launched.is_below_launcher()
         return bool(is_same) and self.outputs.is_replaying
+
+    def note_own_exit(self) -> None:
+        """Records that this process was not killed, if ``leaks`` wants to know that."""
+        if self.notes.get(KILLS):
+            self.note(KILLS, value=False)
 
     def finish(self) -> None:
         """Cleans up a finished run at exit.

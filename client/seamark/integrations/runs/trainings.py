@@ -23,6 +23,7 @@ from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import directory, loggers, names
 from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
+from seamark.integrations.runs.leaks import escape_leak
 from seamark.integrations.runs.outputs import RESUMED
 from seamark.integrations.runs.record import DamagedRecord, Note, RunRecord, Stage, TrainingStarted, only, read_events
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
@@ -196,6 +197,11 @@ class RecordedTraining(LoopRecord):
                 f"own {os.path.relpath(path)}"
             )
             raise SystemExit(FAILED)
+
+    def before_restore(self, saved: Metadata, reached: int) -> None:
+        """Leaves out variables that have exhausted the memory after earlier resumes."""
+        if RUN.pid and self.is_last_saved:
+            escape_leak(saved.get("variables", {}).get("growing", ()), reached, leads_host=self._leads_host)
 
     def name_earlier_run(self) -> None:
         """Tells the user how to discard the state that an earlier job has left."""

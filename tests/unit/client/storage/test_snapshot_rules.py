@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from seamark._base.free_memory import free_bytes
 from seamark._state.checksums import content_of, content_of_sums, row_sums
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
-from seamark._storage.memory.limits import MEMORY_SETTING, Need, allowed_bytes, free_bytes, room_for
+from seamark._storage.memory.limits import MEMORY_SETTING, Need, allowed_bytes, room_for
 from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
 from seamark.inprocess.exceptions import RestartAbort
 
