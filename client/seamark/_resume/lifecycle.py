@@ -25,6 +25,7 @@ from time import perf_counter
 from typing import Any
 
 from seamark._base.exceptions import RestartAbort
+from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._resume.drill import prepare_drill
@@ -37,6 +38,7 @@ from seamark._state.tracked_state import TrackedState
 from seamark._worker.hook_errors import Unsupported, contained, has_failed
 from seamark._worker.state_settings import Overhead
 from seamark._worker.steps import STEPS, timed
+from seamark._worker.training_errors import LatestTraining, begin_training
 from seamark._worker.updates import UPDATES
 
 UNEVEN = "a loop has ended on some ranks while the others are still training"
@@ -147,6 +149,7 @@ class Lifecycle:
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
+            self._latest = self._begin_error_reports(saved, is_restored=found is not None)
             if drill := prepare_drill(run, state, saved):
                 duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, duties, is_optional=self._on_give_up is not None)
@@ -157,6 +160,24 @@ class Lifecycle:
                 if run.continues_earlier_run:
                     record.name_earlier_run()
                 self._report(LoopEvent.STATE_FOUND)
+
+    def _begin_error_reports(self, saved: Metadata, *, is_restored: bool) -> LatestTraining:
+        run, (has_ended, _) = self.run, saved.get("loop", (False, {}))
+        latest = LatestTraining(
+            run.call,
+            first_step=run.step,
+            is_restored=is_restored,
+            reached=run.snapshots.failed_step,
+            is_earlier_end_known=not run.continues_earlier_run or Failures(*saved.get("failures", ())).is_stopped,
+            is_auto_resumed=self._on_give_up is not None,
+            ended_at=run.step if has_ended else -1,
+        )
+        begin_training(latest)
+        return latest
+
+    def names_restored(self, names: Sequence[str]) -> None:
+        """Reports variables or attributes that have got their saved values, and so may explain a later exception."""
+        self._latest.restored_names += tuple(names)
 
     def loop_entered(self) -> None:
         """Reports that the outermost loop begins."""
@@ -185,6 +206,7 @@ class Lifecycle:
         self._record.resume(pending.saved, self.run.step)
         with explained():
             pending.load(self._loaders)
+        self.names_restored(self._state.variables.restored_names if self._state.variables else ())
         self.run.call.stamp("state_ready")
 
     # --- a step --------------------------------------------------------------------------------------------
@@ -274,6 +296,7 @@ class Lifecycle:
             with self.collectives():
                 self.run.wait_for_vote()
                 self.run.check(self._state)
+            self._latest.ended_at = self.run.step
 
     def loop_left(self) -> None:
         """Reports that the script has left the outermost loop, in whatever way. Another loop may follow."""

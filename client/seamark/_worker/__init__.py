@@ -7,7 +7,8 @@ Progress and failure detection: ``progress``, ``progress_signs``, ``steps``, ``u
 ``timeouts``, ``calculated_timeouts``, ``canaries`` and ``hangs``.
 
 Handling of errors and signals: ``interrupt``, ``fence``, ``frameworks``, ``error_report``, ``outage_report``,
-``hook_errors``, ``preemption``, ``user_stops``, ``drill_stage`` and ``script_handlers``.
+``training_errors``, ``likely_variables``, ``hook_errors``, ``preemption``,
+``user_stops``, ``drill_stage`` and ``script_handlers``.
 
 Snapshot memory and limits: ``host_memory`` and ``state_settings``.
 

@@ -102,6 +102,11 @@ class Call:
         self._page.step = step
         self.ping()
 
+    @property
+    def finished_steps(self) -> int:
+        """The latest step that `finished` has reported for the present run; 0 if it has reported none."""
+        return self._page.step
+
     def saved(self, step: int) -> None:
         """Reports that the state of ``step`` is saved, which counts as progress of the job."""
         self._page.training = self.training

@@ -1,17 +1,20 @@
-"""Tells the coordinator that an outage of the network or of storage has ended the script.
+"""Tells the coordinator about the exception that ends the script, such as an outage of the network or of storage.
 
 Only the process itself has the exception with its base classes and causes. The end of its log does not.
 """
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 
 from seamark.failures.outages import outage_in
 
 
 def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
-    """Reports the exception that ends the script, if it comes from an outage. It never raises.
+    """Reports the exception that ends the script, if it comes from an outage or a training has begun. It never raises.
+
+    The fork server, also that of an earlier release, looks this function up by name.
 
     ``earlier_state`` is the run's directory, if an earlier job has saved a state there.
     """
@@ -23,3 +26,5 @@ def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
             from seamark._worker.notices import report_outage
 
             report_outage(cause, earlier_state)
+        elif is_failure and (training_errors := sys.modules.get("seamark._worker.training_errors")):
+            training_errors.report_training_error(error)

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from seamark.protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
-from seamarkd.cli.run.follower import command_line, saved_lines
+from seamarkd.cli.run.follower import saved_lines
+from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
 from seamarkd.coordinator.model.job import record, restored, status

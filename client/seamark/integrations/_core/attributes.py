@@ -65,10 +65,12 @@ class AttributeState:
 
     Attributes:
         objects: the additional models, optimizers and LR schedulers found among the attributes, by name.
+        restored_names: the attributes of instances of the script's classes that the latest load has found saved.
     """
 
     def __init__(self, holders: Mapping[str, Holder], tracked: Iterable[Any]) -> None:
         self.objects: dict[str, Any] = {}
+        self.restored_names: list[str] = []
         self._holders: dict[str, Holder] = {}
         self._left_out = leave_out.left_out()
         self._seen = {id(holder.thing) for holder in holders.values()}
@@ -124,6 +126,7 @@ class AttributeState:
             if _read(value).has_tensors or _read(value).value != first.value
         }
         markers = self._markers(state)
+        self.restored_names = []
         for path, saved in (unchanged | dict(state)).items():
             owner, _, name = path.rpartition(".")
             if self._left_out.covers(path):
@@ -133,6 +136,8 @@ class AttributeState:
             elif owner in self._holders:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
+                if path in state and _is_of_scripts_class(self._holders[owner].thing):
+                    self.restored_names.append(path)
 
     def _is_unbounded(self, path: str, value: Any) -> bool:
         owner, _, name = path.rpartition(".")

@@ -252,6 +252,7 @@ class TrainerAdapter:
         """
         if self.lifecycle.pending and is_last:
             self.lifecycle.position_reached()
+            self.lifecycle.names_restored(self._attributes.restored_names)
             self._attributes.name_losses()
         elif self.lifecycle.pending:
             with explained():

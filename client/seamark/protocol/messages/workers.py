@@ -284,6 +284,31 @@ class OutageReport(Part, frozen=True):
     earlier_state: Text = ""
 
 
+class ErrorReport(Part, frozen=True):
+    """Reports the exception that is ending a rank which has begun to train. It is sent like a ``SaveReport``.
+
+    Attributes:
+        exception: its type and the first line of its message.
+        step: the number of steps that were complete.
+        is_after_loop: whether it was raised after the end of a loop, and before any further step.
+        first_step, is_restored: the step at which this process began, and whether it found a saved state.
+        reached: the number of steps that the previous processes had completed; 0 if that is not known.
+        is_earlier_end_known: False if the state is from an earlier job that may have ended by an exception.
+        is_auto_resumed: whether the state is one of ``--auto-resume``, and not of ``seamark.track``.
+        variables: the restored or suspect variables that are nearest to the failing line.
+    """
+
+    exception: Text
+    step: Count
+    is_after_loop: bool = False
+    first_step: Count = 0
+    is_restored: bool = False
+    reached: Count = 0
+    is_earlier_end_known: bool = True
+    is_auto_resumed: bool = True
+    variables: tuple[Text, ...] = ()
+
+
 class DrillReport(Part, frozen=True):
     """Reports that ``drill_rank`` is about to kill itself after ``step`` steps, or why the drill is ``called_off``.
 

@@ -37,7 +37,7 @@ from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
-from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
+from seamarkd.cli.run.launchers import PROGRAM, is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.options import run_options
 from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
@@ -63,8 +63,6 @@ from seamarkd.remote.client import DaemonClient, first_request
 if TYPE_CHECKING:
     from seamarkd.cli.run.job_cluster import JobCluster
 
-PROGRAM = "seamark.program"
-"""The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
 ONE_STREAM = "seamark: with {}, what the ranks write to stderr counts as their stdout"
 NO_CHECKPOINT_DIR = (
     "seamark: without --checkpoint-dir, checkpoints go to the master's working or output directory. Unless all hosts "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shlex
 import signal
@@ -21,7 +20,6 @@ from rich.console import Console
 from rich.text import Text
 
 from seamark._base.environment import TRAINER_DIR, save_timeout
-from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._objects import outages
@@ -44,6 +42,8 @@ from seamark.protocol.messages import (
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
+from seamarkd.cli.run.launchers import PROGRAM
+from seamarkd.cli.run.next_command import command_line, with_options
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, Verdicts, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
@@ -51,7 +51,7 @@ from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE, RUN_WITH
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
@@ -74,8 +74,6 @@ LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
 PIDS_SHOWN = 64
-LONGEST_COMMAND = 1_000
-MAY_BE_SECRET = re.compile(r"--env\b|(token|key|secret|password)[ =]", re.IGNORECASE)
 MAX_ARGUMENTS_0_1_0 = 10_000
 """The max number of arguments that a 0.1.0 coordinator accepts. It drops a job with more, without replying."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -133,6 +131,8 @@ class Follower:
         self._shards = ShardProgress()
         self._continue_hint = ""
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
+        self._script_words = 0
+        """How many words at the end of the command line are the script and its arguments."""
         self._pids: dict[str, int] = {}
         """The last pid that was printed for each member."""
         self._warnings: set[str] = set()
@@ -163,6 +163,7 @@ class Follower:
         must add to resume unfinished shards, and are printed as a hint. ``host`` identifies this host if several hosts
         run the same command, in which case another host may already have submitted the job.
         """
+        self._script_words = len(spec.argv) - (spec.argv[0] == PROGRAM)
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
         self._signals.save_timeout, self._signals.interrupts = save_timeout(spec.env), ctrl_c_interrupts(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
@@ -463,6 +464,9 @@ class Follower:
             if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
                 continue  # The same command would be refused again.
             self._print(text if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT else "")
+            if self._continue_hint and (options := text.partition(RUN_WITH)[2]):
+                whole = command_line(with_options(sys.argv, self._script_words, shlex.split(options)))
+                self._print(whole and f"  {whole}")
             if text.startswith(GOES_ON):
                 if "--from-scratch" in sys.argv:
                     self._print("leave out --from-scratch, which would delete that state")
@@ -490,16 +494,6 @@ def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[st
         # A job with shards has already printed its own resume hint, which may include extra options.
         return [line for line in lines if not line.startswith(GOES_ON)]
     return [f"{line}: {command}" if command and line.startswith(GOES_ON) else line for line in lines]
-
-
-def command_line(argv: list[str]) -> str:
-    """Returns ``argv`` as a shell-quoted command line.
-
-    Returns an empty string if the command is too long, or if it may contain a secret, since the output is often logged.
-    """
-    program = os.path.basename(argv[0])
-    text = shlex.join(["seamark" if program.endswith(".py") else program, *argv[1:]])
-    return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
 
 
 def _live_line(console: Console) -> Live:

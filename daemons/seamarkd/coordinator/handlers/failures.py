@@ -32,6 +32,7 @@ from seamarkd.coordinator.model.job import (
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
 from seamarkd.coordinator.model.restart_limits import LONG_RUN
+from seamarkd.coordinator.model.restore_errors import why_no_restart
 
 UNSEEN_CHECKPOINTS = (
     "if this script resumes from checkpoints of its own, name their directory in --checkpoint-dir: then only the "
@@ -85,6 +86,8 @@ class Failures:
         if job.drill is not None and is_in_drill(job):
             return self._restart_after_drill(now, job, job.drill)
         job.hangs = job.hangs or bool(report.hang)
+        if trapped := why_no_restart(job.restore_errors.repeated_in(job.generation)):
+            return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}; {trapped}")
         # The same error of a GPU at two starts is no mistake of the script, if there are other hosts to try.
         may_be_the_host = len(self._cluster.nodes) > 1 and sign_in_exit(report)
         if not may_be_the_host and (hopeless := _can_not_start(now, job, report)):

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
+from seamark._base.environment import LEAVE_OUT
 from seamark._objects.outages import UNREACHABLE
 from seamark.protocol.messages import (
     IN_MEMORY,
@@ -18,6 +19,7 @@ from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
     DrillReport,
+    ErrorReport,
     JobProgress,
     LossReport,
     OutageReport,
@@ -264,6 +266,8 @@ class WorkerReports:
         if recorded := _decoded(report, LossReport):
             job.losses = thinned([*job.losses, *recorded.losses])
             return []
+        if not report.version and _take_error(job, report):
+            return []
         if not report.version and _take_drill(job, report):
             return [persist(job), *self._cluster.notify_followers(job)]
         if report.notice or (report.text and not report.version):
@@ -326,6 +330,19 @@ def _take_outage(job: Job, message: SharedState) -> bool:
         job.outage_errors[message.member] = report.outage
         if report.earlier_state:
             job.earlier_state, job.tracked = report.earlier_state, True
+    return True
+
+
+def _take_error(job: Job, message: SharedState) -> bool:
+    """Records an ``ErrorReport`` given as JSON. Returns whether the message is one. The rank's exit stores the job."""
+    try:
+        report = msgspec.json.decode(message.text, type=ErrorReport)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    # These restart in other ways, and have limits of their own.
+    has_own_limits = job.wrapped or job.spec.independent or job.shards is not None
+    if _is_running(job, message) and not has_own_limits and not is_in_drill(job):
+        job.restore_errors = job.restore_errors.after(report, job.generation, job.spec.env.get(LEAVE_OUT, ""))
     return True
 
 

@@ -40,6 +40,7 @@ from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
+from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_cures
 from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, present_disk, saving, unsaved
 from seamarkd.coordinator.model.waits import JobWaits
 from seamarkd.coordinator.shards.service import JobShards
@@ -141,6 +142,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     drill: Drill | None = None
     checks: JobChecks = field(default_factory=JobChecks)
     losses: list[StepLoss] = []
+    restore_errors: RestoreErrors = RestoreErrors()
 
 
 class Process(Struct):
@@ -270,6 +272,7 @@ class Job(Struct):
     restarted_because: str = ""
     drill: Drill | None = None
     """The drill of ``--drill``, once it has begun or was called off."""
+    restore_errors: RestoreErrors = RestoreErrors()
     checkpoint: int = 0
     wrapped: bool = False
     tracked: bool = False
@@ -480,7 +483,9 @@ def _last_lines(job: Job) -> str:
         return f"the state of an earlier job stays in {job.earlier_state}\n{GOES_ON}"
     # The checkpoint of a tracked job is a snapshot in memory.
     checkpoint = 0 if job.tracked else job.checkpoint
-    return last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
+    lines = last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
+    suspicion = job.restore_errors.repeated_in(job.generation)
+    return with_cures(lines, suspicion) if suspicion and job.state == "FAILED" else lines
 
 
 def _sentence(job: Job, now: float) -> str:

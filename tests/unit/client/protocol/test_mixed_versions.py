@@ -86,7 +86,7 @@ NEW = {
     *("StopWorkers.interrupt", "StopWorkers.kill", "StopJob.interrupt", "StopJob.kill"),
     *("Welcome.tell_code", "JobCode", "CodeAccepted"),
     *("Welcome.tell_warm", "KeepWarm", "WarmReport", "WarmOrder", "JobImports", "Acknowledged.note"),
-    *("SharedState.hardware_fault", "DrillReport"),
+    *("SharedState.hardware_fault", "DrillReport", "ErrorReport"),
     *("ResumeVerdict", "LossReport", "StepLoss"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise

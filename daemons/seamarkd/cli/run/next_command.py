@@ -1,0 +1,48 @@
+"""Builds the command lines that the closing lines of a job suggest. It does no I/O."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+
+from seamark._base.environment import LEAVE_OUT
+from seamark._base.passwords import without_passwords
+
+LONGEST_COMMAND = 1_000
+MAY_BE_SECRET = re.compile(rf"--env\b(?![ =]'?{LEAVE_OUT}=)|(token|key|secret|password)[ =]", re.IGNORECASE)
+ONCE = ("--from-scratch", "--drill")
+"""The flags that would delete the state, or bring back the failure after a restore."""
+
+
+def command_line(argv: Sequence[str]) -> str:
+    """Returns ``argv`` as a shell-quoted command line.
+
+    Returns an empty string if the command is too long, or if it may contain a secret, since the output is often logged.
+    """
+    program = os.path.basename(argv[0])
+    text = shlex.join(["seamark" if program.endswith(".py") else program, *argv[1:]])
+    return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
+
+
+def with_options(argv: Sequence[str], script_words: int, options: Sequence[str]) -> list[str]:
+    """Returns the arguments of ``seamark run`` with ``options``, and without those that would work against them.
+
+    The last ``script_words`` are the script and its arguments, which stay as they are.
+    """
+    start, end = argv.index("run") + 1, len(argv) - script_words
+    is_leaving_out = any(option.startswith(f"{LEAVE_OUT}=") for option in options)
+    return [*argv[:start], *options, *_kept(argv[start:end], is_leaving_out=is_leaving_out), *argv[end:]]
+
+
+def _kept(words: Sequence[str], *, is_leaving_out: bool) -> Iterator[str]:
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        name, equals, value = word.partition("=")
+        name, value = name.replace("_", "-"), value if equals else "".join(rest[:1])
+        if name == "--resume-step" or (name == "--env" and is_leaving_out and value.startswith(f"{LEAVE_OUT}=")):
+            rest = rest if equals else rest[1:]
+        elif name not in ONCE:
+            yield word
