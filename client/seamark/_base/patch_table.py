@@ -83,8 +83,8 @@ PERMANENT = (
     Patch(f"torch.optim.Optimizer.__init__ torch.amp.GradScaler.step {_DATA}.DataLoader.__init__",
           "integrations/own_loops/loop_hooks.py", When.AUTO,
           "Find the optimizers and loaders, and count a step that is skipped after an overflow."),
-    Patch("torch.autograd._engine_run_backward", "_torch/hooks.py", When.AUTO,
-          "Find loops that update weights without an optimizer."),
+    Patch("torch.autograd._engine_run_backward", "_torch/hooks.py", When.SNAPSHOTS,
+          "Record the loss of some steps for the check of a resume, and find loops that have no optimizer."),
     Patch(f"{_C10D}._update_default_pg", "_torch/group.py", When.AUTO,
           "Notice `init_process_group`, so that the ranks join the same run."),
     Patch(f"{_DATA}.DataLoader.{{__iter__,_get_iterator}} {_DATA}.dataloader._MultiProcessingDataLoaderIter._get_data "

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import math
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Mapping
+from typing import Protocol
 
+from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
 from seamark._engine.pacing import NEVER, StepPlan
 from seamark._engine.stalls import STALL_SECONDS, Stalls
@@ -35,6 +38,16 @@ LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""
 
 
+class Follower(Protocol):
+    """Takes part in each vote, in its background thread. Both methods may run collectives in the group of the votes."""
+
+    def vote(self, step: int, own: Vote) -> Vote:
+        """Returns this rank's vote with further fields."""
+
+    def follow(self, step: int, vote: Vote) -> None:
+        """Acts on the summed votes."""
+
+
 class Snapshots:
     """Takes the snapshots of one run during one attempt.
 
@@ -52,6 +65,9 @@ class Snapshots:
         voting: the thread that holds the votes.
         failed_step: the step at which the previous attempt failed. It gets a snapshot, so no step is repeated twice.
         last_step: the latest step at which the ranks attempted a snapshot.
+        voted_at: the step before which the latest vote began.
+        follower: takes part in the votes.
+        refusal: if set, `last_vote` ends the job with this reason.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
         holds: the reasons for which the latest snapshot must stay the latest. While there are any, the ranks only
             vote. All ranks must have the same ones at each vote.
@@ -66,7 +82,7 @@ class Snapshots:
         clock: StepClock,
         running_step: Callable[[], int | None],
     ) -> None:
-        self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
+        self._call, self.memory, self._disk, self._guard = call, memory, disk, guard
         self.next_save_at = math.inf
         """The monotonic time at which the next checkpoint is due, for ``seamark status``."""
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
@@ -74,7 +90,9 @@ class Snapshots:
         self._watch = Stopwatch()
         self._running_step = running_step
         self._stalls: Stalls | None = None
-        self.failed_step = self.last_step = -1
+        self.failed_step = self.last_step = self.voted_at = -1
+        self.follower: weakref.ref[Follower] | None = None
+        self.refusal = ""
         self.voting: Background[Vote] | None = None
         self.has_replicas = self._asks = False
         self.holds: set[str] = set()
@@ -82,18 +100,20 @@ class Snapshots:
     @property
     def can_be_resumed(self) -> bool:
         """Whether the hosts have room for snapshots, in memory that outlives the ranks."""
-        return self._memory.outlives and self._memory.has_room
+        return self.memory.outlives and self.memory.has_room
 
     @property
     def confirmed_step(self) -> int:
         """After `last_vote`, the step of the latest snapshot that all ranks have; -1 if there is none."""
-        return confirmed.step if (confirmed := self._memory.kept.confirmed) else -1
+        return confirmed.step if (confirmed := self.memory.kept.confirmed) else -1
 
     def last_vote(self) -> Vote:
         """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
         vote = self.voting.result() if self.voting else None
         UPDATES.cancel(self.before_update)
         self._guard.raise_if_refused()
+        if self.refusal:
+            raise RestartAbort(self.refusal)
         return vote or Vote()
 
     def has_vote(self, step: int, seconds: float) -> bool:
@@ -125,7 +145,7 @@ class Snapshots:
 
     def is_planned(self, step: int) -> bool:
         """Returns whether a snapshot is planned at ``step``, not counting snapshots taken only for a checkpoint."""
-        return self._memory.outlives and (step >= self._plan.snapshot or self._is_needed(step))
+        return self.memory.outlives and (step >= self._plan.snapshot or self._is_needed(step))
 
     def follow_checkpoint(self, step: int) -> None:
         """Schedules a snapshot at ``step`` if pacing is "auto".
@@ -146,7 +166,7 @@ class Snapshots:
     def _watch_stalls(self) -> Stalls:
         if self._stalls is None:
             with self._call.fence.atomic():
-                self._stalls = Stalls(self._memory.attempt, self._running_step)
+                self._stalls = Stalls(self.memory.attempt, self._running_step)
         return self._stalls
 
     def _is_needed(self, step: int) -> bool:
@@ -159,7 +179,7 @@ class Snapshots:
             if self._guard.compares:
                 check.compute_checksums()
             vote = Vote(*totals(self._guard.vote(check, Vote())))
-            self._guard.judge(check, vote, None, self._memory.is_invalid, drop=lambda: None)
+            self._guard.judge(check, vote, None, self.memory.is_invalid, drop=lambda: None)
             self._guard.raise_if_refused()
 
     def take(self, step: int, state: LoopState | None, own: Vote) -> None:
@@ -170,12 +190,12 @@ class Snapshots:
             state: the state to snapshot, or None if training could not resume from this point. The ranks still vote.
             own: this rank's vote.
         """
-        memory = self._memory
+        memory = self.memory
         if self.voting is None:
             memory.open(step)
             with self._call.fence.atomic():
                 self.voting = Background("seamark-snapshots")
-        last = self.last_vote()
+        last, self.voted_at = self.last_vote(), step
         self.expect_no_step()
         if not own.loop_ends:
             self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
@@ -197,12 +217,15 @@ class Snapshots:
             own = self._with_plan(step, own, has_snapshot=is_wanted)
         own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))
         is_left, is_bad = self._is_overlapped(), check is not None and self._guard.knows_of_bad(check)
-        gradient = self._guard.scan_gradient()
+        gradient, follower = self._guard.scan_gradient(), self.follower and self.follower()
 
         def finish() -> Vote:
             gpu.allow_calls_during_capture()
             asking = own._replace(asks=own.asks or bool(gradient.result()))
-            vote = self._vote(step, asking, self._publish(check, numbers) if is_left else check, groups)
+            checked = self._publish(check, numbers) if is_left else check
+            vote = self._vote(step, follower.vote(step, asking) if follower else asking, checked, groups)
+            if follower:
+                follower.follow(step, vote)
             self._follow_plan(step, vote, is_wanted=is_wanted)
             return vote
 
@@ -215,15 +238,15 @@ class Snapshots:
         """Takes a snapshot of a state that has passed `check`, whatever it costs. The last vote is then outdated."""
         self.last_vote()
         self.voting = None
-        self._memory.write(step, state.for_snapshot())
+        self.memory.write(step, state.for_snapshot())
 
     def before_update(self, optimizer: object = None) -> None:
         """Waits for the overlapped copy of weights and optimizer state. Call it before each ``optimizer.step()``."""
         # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
         if self.voting and self.voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
-            assert self._memory.copy is not None
+            assert self.memory.copy is not None
             with self._watch.running():
-                self._memory.copy.before_update()
+                self.memory.copy.before_update()
 
     def let_optimizers_wait(self) -> None:
         """Has each update call `before_update` while an overlapped copy may be running, which is until `last_vote`."""
@@ -231,12 +254,12 @@ class Snapshots:
             UPDATES.call_before_write(self.before_update)
 
     def _is_wanted_for_disk(self, vote: Vote) -> bool:
-        return bool(vote.disk_is_due and not vote.writing and not self._memory.kept.writing)
+        return bool(vote.disk_is_due and not vote.writing and not self.memory.kept.writing)
 
     def _with_plan(self, step: int, own: Vote, *, has_snapshot: bool) -> Vote:
-        if self._pacing.is_provisional and not self._pacing.is_reported and not self._memory.slots.are_being_made:
+        if self._pacing.is_provisional and not self._pacing.is_reported and not self.memory.slots.are_being_made:
             self._pacing.is_asked = True
-        plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self._memory.outlives and not has_failed())
+        plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self.memory.outlives and not has_failed())
         self._clock.keep()
         asks, self._asks = self._asks and not has_snapshot, False
         own = own._replace(asks=asks, microseconds=int(1e6 * self._pacing.own_cost))
@@ -244,7 +267,7 @@ class Snapshots:
 
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
         """Adopts rank 0's plan. All ranks adjust it identically, based on the result of the vote."""
-        memory, pacing, following = self._memory, self._pacing, step + (not vote.loop_ends)
+        memory, pacing, following = self.memory, self._pacing, step + (not vote.loop_ends)
         next_vote, next_snapshot = self._plan if vote.loop_ends else (vote.next_vote, vote.next_snapshot)
         if not vote.loop_ends:
             pacing.mean_cost = vote.microseconds / 1e6 / self._ranks
@@ -264,7 +287,7 @@ class Snapshots:
             self._call.show_snapshots(memory.summary(cost, cost and pacing.snapshot_share)._replace(next_save=left))
 
     def _name_cost(self) -> None:
-        pacing, memory = self._pacing, self._memory
+        pacing, memory = self._pacing, self.memory
         if self._disk and memory.outlives and pacing.own_cost and not pacing.has_probed:
             pacing.has_probed = True
             self._disk.measure_speed(memory.share)
@@ -279,7 +302,7 @@ class Snapshots:
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Starts copying and checking the state. Returns the check and the checked tensors' indices in the copy."""
-        memory, guard, trained, numbers = self._memory, self._guard, None, {}
+        memory, guard, trained, numbers = self.memory, self._guard, None, {}
         packed = None
         if state and memory.has_room:
             with contained():
@@ -301,7 +324,7 @@ class Snapshots:
         return check, numbers
 
     def _is_overlapped(self) -> bool:
-        return self._memory.copy is not None and self._memory.copy.is_overlapped
+        return self.memory.copy is not None and self.memory.copy.is_overlapped
 
     def _publish(self, check: StateCheck | None, numbers: Mapping[str, int]) -> StateCheck | None:
         """Finishes the copy and publishes the snapshot if it passes the check.
@@ -309,9 +332,9 @@ class Snapshots:
         Returns the check with the copy's findings added, or None if the copy is invalid and says nothing about the
         step.
         """
-        if self._memory.copy is None:
+        if self.memory.copy is None:
             return check
-        if (result := self._memory.finish_copy()) is None:
+        if (result := self.memory.finish_copy()) is None:
             return None
         if check and result.not_finite:
             check.state.found |= {name for name, number in numbers.items() if number in result.not_finite}
@@ -319,12 +342,12 @@ class Snapshots:
             if check:
                 compared = numbers.items() if self._guard.compares else ()
                 check.checksums = {name: result.contents[number].checksum for name, number in compared}
-            self._memory.publish(result)
+            self.memory.publish(result)
         return check
 
     def _vote(self, step: int, own: Vote, check: StateCheck | None, groups: int) -> Vote:
         """Sums the ranks' votes, then keeps, drops or saves the snapshot. Runs in the background thread."""
-        memory = self._memory
+        memory = self.memory
         own = memory.vote(own)
         vote = Vote(*totals(self._guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))
         # A rank without a check has no snapshot either, so a bad state is not kept, and the next check finds it.

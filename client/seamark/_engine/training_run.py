@@ -23,11 +23,12 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from seamark._base.environment import RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
+from seamark._engine.resume_check.probe import Probe, seconds_for_probe
 from seamark._engine.save_schedule import EverySeconds, SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.step_clock import StepClock
@@ -94,22 +95,25 @@ class TrainingRun:
         training: the run's directory and host memory, available after `open`.
         step: the number of steps that are done.
         first_step: the step at which this attempt started.
+        saved_step: the step of the latest checkpoint that has begun, or at which this attempt started.
         updates_before: ``UPDATES.count`` at the start of the latest step.
         guard, snapshots: check and snapshot the state. They exist from `restore` until the run is closed.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
+        probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
         self.call, self._schedule = call, schedule
-        self.step = self.first_step = self._saved_step = self.updates_before = 0
+        self.step = self.first_step = self.saved_step = self.updates_before = 0
         self.is_in_step = self.exits = self.stops = False
         self._secured = 0
         """The latest step that needs no further snapshot."""
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
+        self.probe: Probe | None = None
         self.may_go_back = True
 
     # --- the sources of the state --------------------------------------------------------------------------
@@ -204,7 +208,7 @@ class TrainingRun:
             found = None
         # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
         self.guard.agree()
-        self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
+        self.step = self.first_step = self.saved_step = self._secured = found.step if found else loaded_step
         self.call.state_source = found.source if found else "disk" if loaded_step else "new"
         self.call.restored_step, self.call.stepped_at = self.step, self.training.stepped_at
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
@@ -288,6 +292,8 @@ class TrainingRun:
         This is skipped in a process that is already exiting, which must not receive the signal twice.
         """
         STEPS.is_observed = True
+        if self.probe:
+            self.probe.cancel()
         if "snapshots" in vars(self):
             self.snapshots.expect_no_step()
         if not self.exits:
@@ -298,7 +304,7 @@ class TrainingRun:
         del self.guard, self.snapshots, self._memory
 
     def _save_is_due(self, step: int, seconds: float = 0.0, interval: float = math.inf) -> bool:
-        since = SinceSave(step, self._saved_step, seconds, interval)
+        since = SinceSave(step, self.saved_step, seconds, interval)
         return self._schedule is not None and self._schedule.is_due(since)
 
     def _secure(self, state: LoopState) -> None:
@@ -312,12 +318,20 @@ class TrainingRun:
         error = error or (self._directory.store.doubt if self._directory else "")
         return f"the state is not saved ({error})" if error else SAVED
 
-    def _exit_at_sigterm(self, step: int, outcome: str) -> None:
-        """Logs ``outcome`` and exits if this rank received SIGTERM. Other ranks continue."""
+    def _exit_at_sigterm(self, step: int, outcome: str, probe: Probe | None = None) -> None:
+        """Logs ``outcome`` and exits, or begins the ``probe``, if this rank received SIGTERM. Other ranks continue."""
         if has_got_sigterm():
             log.warning("step %d: %s, and this process ends, because it was told to stop", step, outcome)
-            self.exits = True
-            sys.exit(EXIT_CODE)
+            self.probe = probe
+            if probe is None:
+                self.exit()
+
+    def exit(self) -> NoReturn:
+        """Ends this process, which has received SIGTERM."""
+        self.exits = True
+        if self.probe:
+            self.probe.cancel()
+        sys.exit(EXIT_CODE)
 
     # --- a loop without commits: the ranks decide in their votes -------------------------------------------
 
@@ -337,6 +351,11 @@ class TrainingRun:
     def has_snapshot(self) -> bool:
         """Whether the step in progress has begun with a snapshot or a restore."""
         return self.step == self.snapshots.last_step
+
+    @property
+    def latest_snapshot(self) -> int:
+        """The step of the latest snapshot that the ranks have attempted or restored."""
+        return max(self.snapshots.last_step, self._secured)
 
     def vote_and_snapshot(self, state: TrackedState, seconds: float = 0.0) -> int:
         """Votes and takes a snapshot if they are due. If any rank received SIGTERM, all save and that rank exits.
@@ -408,8 +427,11 @@ class TrainingRun:
             self._save_now(state.for_snapshot)
             self.training.mark(self.step, has_ended=True)
 
-    def stop(self, state: TrackedState) -> None:
-        """Snapshots and checkpoints a state that has passed `check`, then exits if this rank received SIGTERM."""
+    def stop(self, state: TrackedState, *, has_next_step: bool = False) -> None:
+        """Snapshots and checkpoints a state that has passed `check`, then exits if this rank received SIGTERM.
+
+        With ``has_next_step``, it may set `probe` instead of exiting.
+        """
         state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
         self._secure(state)
         if self._disk:
@@ -420,7 +442,15 @@ class TrainingRun:
             error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
-        self._exit_at_sigterm(self.step, self._outcome(error))
+        self._exit_at_sigterm(self.step, self._outcome(error), self._begin_probe() if has_next_step else None)
+
+    def _begin_probe(self) -> Probe | None:
+        settings, seconds = StateSettings.read(), seconds_for_probe(self._pacing.step_seconds)
+        is_wanted = settings.probe_at_sigterm and self._disk is not None and seconds <= settings.save_timeout / 2
+        probes = is_wanted and has_got_sigterm()
+        is_everywhere = on_all_ranks(probes)
+        with self.call.fence.atomic():
+            return Probe(seconds, on_all_ranks=is_everywhere) if probes else None
 
     def _leave_to_last_save(self, state: TrackedState) -> str | None:
         if not (self._disk and self._directory and self._directory.has_manifests and self._memory.outlives):
@@ -457,7 +487,7 @@ class TrainingRun:
             self._exit_at_sigterm(self.step, f"the last snapshot is from before {cause}")
         elif vote.leaves and on_all_ranks(not is_hidden):
             self.check(state)
-            self.stop(state)
+            self.stop(state, has_next_step=True)
             return
         is_due = vote.disk_is_due and not self.snapshots.holds
         if is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
@@ -487,7 +517,7 @@ class TrainingRun:
         if 0 < vote.loop_ends < world_size() or vote.other_step:
             raise _uneven(str(vote.loop_ends % world_size() or "some"))
         if writing := self._memory.kept.writing:
-            self._saved_step = max(self._saved_step, writing.step)
+            self.saved_step = max(self.saved_step, writing.step)
         return vote
 
     def _save_now(self, state: Callable[[], PackedState]) -> str:
@@ -495,7 +525,7 @@ class TrainingRun:
         if self._disk is None:
             return ""
         with self.call.saving():
-            error, self._saved_step = self._disk.write(self.step, state()), self.step
+            error, self.saved_step = self._disk.write(self.step, state()), self.step
         if error and own_rank() == 0:
             tell_user(f"step {self.step} is not saved, so a later run would resume from an earlier step: {error}")
         return error
@@ -561,7 +591,7 @@ class TrainingRun:
     def _save_copy(self, state: CommittedState) -> None:
         self.check(state)
         # Also without a disk, because the ranks exchange their positions in the data here.
-        of_all_ranks, self._saved_step = state.of_all_ranks(), self.step
+        of_all_ranks, self.saved_step = state.of_all_ranks(), self.step
         # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
         with self.call.atomic(), self.call.saving():
             if self._disk:
@@ -589,7 +619,7 @@ class TrainingRun:
 
     def must_save(self, step: int, saved_step: int = 0) -> bool:
         """Returns whether the framework must write a checkpoint, because one is due or a rank received SIGTERM."""
-        self._saved_step = saved_step
+        self.saved_step = saved_step
         self.stops |= not on_all_ranks(not preempted())
         return self.stops or self._save_is_due(step)
 

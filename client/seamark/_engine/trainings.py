@@ -239,6 +239,11 @@ class OpenTraining:
             self._write(_process.known.updated(training))
 
     @property
+    def job(self) -> str:
+        """The unique label of this launch of the job, which all ranks share."""
+        return self._known.job
+
+    @property
     def first_step(self) -> int | None:
         """The step at which this job started or resumed the run; None until `mark` is called."""
         return self._training.first_step

@@ -5,5 +5,4 @@ lifecycle      turns an adapter's events into the work of the engine
 duties         the work before a step, and the next step at which each part of it is due
 drill          kills a rank once, for ``seamark run --drill``
 pending_state  holds a saved state until the script reaches its position
-replay_check   compares a repeated step with its first execution
 """

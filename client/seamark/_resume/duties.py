@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from seamark._engine.pacing import NEVER
+from seamark._engine.resume_check.check import ResumeCheck
 from seamark._engine.training_run import TrainingRun
-from seamark._resume.replay_check import ReplayCheck
 from seamark._state.gradients import OBSERVED_STEPS
 from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._torch.group import gather
@@ -32,9 +32,17 @@ class Duties:
         has_new_loop: whether an inner loop has begun since the last step.
     """
 
-    def __init__(self, run: TrainingRun, state: TrackedState, of_adapter: Sequence[Duty], *, is_optional: bool) -> None:
+    def __init__(
+        self,
+        run: TrainingRun,
+        state: TrackedState,
+        check: ResumeCheck,
+        of_adapter: Sequence[Duty],
+        *,
+        is_optional: bool,
+    ) -> None:
         self._run, self._state, self._of_adapter, self._is_optional = run, state, of_adapter, is_optional
-        self.replay_check = ReplayCheck(run, state)
+        self.check = check
         self.has_new_loop = False
 
     def run(self, step: int, seconds: float) -> int:
@@ -46,7 +54,7 @@ class Duties:
             run.vote_and_snapshot(state, seconds),
             run.begin_step(),
             self._watch_gradient_reuse(step),
-            self._check_replay(),
+            self.check.before_step(step),
             *(duty(step) for duty in self._of_adapter),
         )
 
@@ -72,12 +80,6 @@ class Duties:
     def _watch_gradient_reuse(self, step: int) -> int:
         """The first steps show whether the script uses gradients again after an update."""
         return step + 1 if step <= self._run.first_step + OBSERVED_STEPS else NEVER
-
-    def _check_replay(self) -> int:
-        """A resume begins at a snapshot, so the first update after each one is worth recording."""
-        if self._run.has_snapshot:
-            self.replay_check.expect_update()
-        return NEVER
 
 
 class Unsavable(Unsupported):

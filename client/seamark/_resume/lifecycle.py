@@ -27,6 +27,7 @@ from typing import Any
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP
+from seamark._engine.resume_check.check import ResumeCheck
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._resume.drill import prepare_drill
 from seamark._resume.duties import Duties, Duty
@@ -150,9 +151,10 @@ class Lifecycle:
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
             self._latest = self._begin_error_reports(saved, is_restored=found is not None)
+            resume_check = ResumeCheck(run, state, saved if found else None, is_last_saved=record.is_last_saved)
             if drill := prepare_drill(run, state, saved):
                 duties = [*duties, drill.before_step]
-            self._duties = Duties(run, state, duties, is_optional=self._on_give_up is not None)
+            self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
@@ -235,6 +237,7 @@ class Lifecycle:
             run.step += 1
             STEPS.ended += 1
         else:
+            self._duties.check.after_step()
             run.count_step(self._state)
         run.training.note_finished(run.step)
         run.call.finished(run.step)
@@ -245,10 +248,10 @@ class Lifecycle:
         self._catch_up()
         self.run.count_step(self._state)
 
-    def update_begins(self, optimizer: Any) -> None:
+    def update_begins(self) -> None:
         """Reports an update that torch's optimizer hook may not see."""
         if self.is_stepping:
-            self._duties.replay_check.before_update(optimizer)
+            self._duties.check.before_update()
 
     @timed
     def _run_duties(self, seconds: float) -> None:
@@ -329,6 +332,9 @@ class Lifecycle:
         RuntimeError, which torch raises for a dead peer, and the ``passing`` types always propagate. So does any error
         before the saved state is loaded.
         """
+        if self.run.probe:
+            # The script has left the step after SIGTERM without a backward pass, and other ranks may have exited.
+            self._duties.check.after_step()
         self._catch_up()
         # The block may change what the duties have planned.
         self.wake_at = 0
@@ -369,8 +375,8 @@ class Lifecycle:
                 self.run.leave()
             case Effect.LOAD_STATE:
                 self._load_state()
-            case Effect.STOP_COMPARING:
-                self._duties.replay_check.stop_comparing()
+            case Effect.END_CHECK:
+                self._duties.check.end()
             case Effect.MARK_UNPROTECTED:
                 self._record.mark_unprotected()
             case Effect.RELEASE_STATE:

@@ -56,7 +56,8 @@ class Effect(Enum):
     RESTORE_SIGTERM = auto()
     """Let SIGTERM end the process again."""
     LOAD_STATE = auto()
-    STOP_COMPARING = auto()
+    END_CHECK = auto()
+    """Stop recording steps, and give the verdict on the resume if no vote has brought it."""
     MARK_UNPROTECTED = auto()
     """Record that a later attempt may need the script's own checkpoints."""
     RELEASE_STATE = auto()
@@ -82,16 +83,17 @@ _ROWS: list[tuple[tuple[LoopPhase, ...], LoopEvent, LoopPhase | None, tuple[Effe
     ((LoopPhase.SETUP,), LoopEvent.LOOP_ENTERED, LoopPhase.TRAINING, (Effect.WATCH,)),
     ((LoopPhase.SEEKING, *STEPPING), LoopEvent.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
     ((LoopPhase.SEEKING,), LoopEvent.POSITION_REACHED, LoopPhase.REPLAYING, (Effect.LOAD_STATE,)),
-    ((LoopPhase.REPLAYING,), LoopEvent.CAUGHT_UP, LoopPhase.TRAINING, (Effect.STOP_COMPARING,)),
+    ((LoopPhase.REPLAYING,), LoopEvent.CAUGHT_UP, LoopPhase.TRAINING, ()),
     (_PROTECTED, LoopEvent.HOOK_FAILED, LoopPhase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
     ((LoopPhase.SEEKING,), LoopEvent.GAVE_UP, LoopPhase.REFUSED, ()),
     ((LoopPhase.SETUP,), LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, (Effect.RELEASE_STATE,)),
-    (STEPPING, LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, _CLOSE),
+    (STEPPING, LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, (Effect.END_CHECK, *_CLOSE)),
     ((LoopPhase.SEEKING, *STEPPING), LoopEvent.EXIT_RAISED, LoopPhase.STOPPING, ()),
     # ``track`` skips the loops before the interrupted one.
     ((LoopPhase.SEEKING,), LoopEvent.LOOP_LEFT, None, _LEAVE),
-    (STEPPING, LoopEvent.LOOP_LEFT, LoopPhase.SETUP, _LEAVE),
-    ((LoopPhase.SEEKING, LoopPhase.REFUSED, *STEPPING), LoopEvent.CLOSED, LoopPhase.FINISHED, _CLOSE),
+    (STEPPING, LoopEvent.LOOP_LEFT, LoopPhase.SETUP, (Effect.END_CHECK, *_LEAVE)),
+    ((LoopPhase.SEEKING, LoopPhase.REFUSED), LoopEvent.CLOSED, LoopPhase.FINISHED, _CLOSE),
+    (STEPPING, LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.END_CHECK, *_CLOSE)),
     # An exiting process must not get its SIGTERM a second time.
     ((LoopPhase.STOPPING,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.UNWATCH, Effect.RELEASE_STATE)),
     ((LoopPhase.SETUP,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.RELEASE_STATE,)),

@@ -155,6 +155,8 @@ class Metadata(TypedDict, total=False):
     """The sketches of the same tensors (``last_bits.py``)."""
     failures: tuple[Any, ...]
     """The fields of ``Failures``, by which a later job chooses its intervals."""
+    trace: str
+    """The id of the run in the traces by which a resume is checked (``_storage/traces.py``)."""
     longest_pause: float
     """The run's longest time without progress in seconds, by which a later job chooses its hang timeouts."""
     has_drill: bool

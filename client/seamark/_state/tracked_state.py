@@ -58,6 +58,8 @@ class TrackedState(LoopState):
     """Whether the script has left out the rest of an epoch because of a signal."""
     has_drill = False
     """As in ``Metadata``."""
+    trace = ""
+    """The value of ``Metadata.trace``."""
 
     def __init__(
         self, given: Mapping[str, Any], position: Callable[[], PackedState], left_out: Collection[int] = ()
@@ -167,7 +169,7 @@ class TrackedState(LoopState):
         if positions := endless.positions():
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
-        packed |= entries(longest_pause=PAUSES.longest)
+        packed |= entries(longest_pause=PAUSES.longest, trace=self.trace)
         if self.has_drill:
             packed |= entries(has_drill=True)
         return self.unchanged.left_out_of(packed) | self._position()

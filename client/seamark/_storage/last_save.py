@@ -29,6 +29,7 @@ from seamark._storage.disk.snapshot_places import InFolder, InStore
 from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, UPLOADER, SaveOrder
+from seamark._storage.traces import COPY, OWN, traces_in, write_traces
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
 from seamark._worker.notices import print_line, report_last_save, report_save
 
@@ -50,6 +51,7 @@ class LastSave:
         self._place = InStore(store, order.job) if store else InFolder(order.directory, order.job)
         self._doubt = store.doubt if store else ""
         self._step, self._saved = order.finished, order.on_disk
+        self._has_written_copies = False
 
     def run(self, *, ranks_have_ended: bool) -> bool:
         """Writes the emergency checkpoint. Returns False on an error, which is reported only on the final try."""
@@ -92,6 +94,12 @@ class LastSave:
         if not newer and self._order.on_disk:
             # The ranks have saved a later step themselves, perhaps while this one was written.
             self._place.remove_until(self._order.on_disk - 1)
+        self._save_newest(newer, ranks_have_ended=ranks_have_ended)
+        if ranks_have_ended and self._saved:
+            copies = traces_in(self._memory, COPY) if self._has_written_copies else {}
+            write_traces(self._directory, copies | traces_in(self._memory, OWN))
+
+    def _save_newest(self, newer: set[Version], *, ranks_have_ended: bool) -> None:
         # A host may have missed the last vote. But no other one would write a step that is not good.
         while good := [version for version in newer if version in self._order.good or self._place.has_begun(version)]:
             version = max(good)
@@ -100,6 +108,7 @@ class LastSave:
             if self._is_saved(version, waits=ranks_have_ended) or not ranks_have_ended:
                 return
             self._write(version, is_whole=True)
+            self._has_written_copies = True
             if self._is_saved(version, waits=len(good) == 1):
                 return
 

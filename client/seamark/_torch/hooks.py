@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import sys
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import torch
 
-from seamark._base.patching import patch
+from seamark._base.patching import replaced
 
 F = TypeVar("F", bound=Callable[..., Any])
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -32,23 +34,48 @@ class BackwardHook:
     """Calls ``function`` with the root tensors before each ``backward`` or ``autograd.grad``, while `is_enabled`.
 
     The public functions stay as they are, because the compiler and tensor subclasses recognize them by their identity.
+    The function behind them is replaced only while there is a hook.
+
+    Args:
+        only_losses: leaves out ``autograd.grad``, but includes a ``backward`` at a graph break in a compiled function.
+            ``function`` then runs outside of the compiler.
     """
 
-    def __init__(self, function: Callable[[Any], object]) -> None:
-        self.is_enabled, run = True, torch.autograd._engine_run_backward
+    _hooks: ClassVar[tuple[BackwardHook, ...]] = ()
+    _installed: ClassVar[tuple[Callable[..., Any], contextlib.ExitStack] | None] = None
 
+    def __init__(self, function: Callable[[Any], object], *, only_losses: bool = False) -> None:
+        self.is_enabled, self._only_losses = True, only_losses
+        self._function = never_compiled(function) if only_losses else function
+        BackwardHook._hooks += (self,)
+        if BackwardHook._installed is None:
+            BackwardHook._install()
+        if BackwardHook._installed and "torch._dynamo.eval_frame" in sys.modules:
+            skip_frames_of(BackwardHook._installed[0])
+
+    @classmethod
+    def _install(cls) -> None:
+        run, undo = torch.autograd._engine_run_backward, contextlib.ExitStack()
+
+        @functools.wraps(run)
         def run_backward(outputs: Any, *more: Any, **named: Any) -> Any:
-            is_wanted = not torch.compiler.is_compiling() and self.is_enabled
-            if is_wanted and not compiler_callback() and backward_pass_id() < 0:
-                function(outputs)
+            for hook in () if torch.compiler.is_compiling() else cls._hooks:
+                if hook.is_enabled and backward_pass_id() < 0:
+                    is_wanted = named.get("accumulate_grad") if hook._only_losses else not compiler_callback()
+                    if is_wanted:
+                        hook._function(outputs)
             return run(outputs, *more, **named)
 
-        self._undo, self._own = patch(torch.autograd, "_engine_run_backward", run_backward), run_backward
+        undo.enter_context(replaced(torch.autograd, _engine_run_backward=run_backward))
+        cls._installed = run_backward, undo
 
     def remove(self) -> None:
-        """Restores torch's function for good, unless a library has replaced it since."""
-        if torch.autograd._engine_run_backward is self._own:
-            self._undo()
+        """Removes this hook. The last one restores torch's function, unless a library has replaced it since."""
+        BackwardHook._hooks = tuple(hook for hook in BackwardHook._hooks if hook is not self)
+        installed = BackwardHook._installed
+        if installed and not BackwardHook._hooks and torch.autograd._engine_run_backward is installed[0]:
+            BackwardHook._installed = None
+            installed[1].close()
 
 
 def enable_step_hooks(optimizer: Any) -> None:

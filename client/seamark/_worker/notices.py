@@ -8,7 +8,9 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from seamark._base import urls
 from seamark._base.environment import WorkerEnvironment
@@ -17,6 +19,9 @@ from seamark._base.passwords import without_passwords
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
 from seamark.protocol import legacy
+
+if TYPE_CHECKING:
+    from seamark.protocol.messages import ResumeVerdict, StepLoss
 
 log = logging.getLogger("seamark")
 
@@ -142,6 +147,26 @@ def report_outage(error: str, earlier_state: str) -> None:
 def report_drill(*, rank: int = 0, step: int = 0, called_off: str = "") -> bool:
     """Reports that this rank is about to kill itself, or why no rank will. Returns whether the report has arrived."""
     return hand_over(legacy.worker_report, save={"drill_rank": rank, "step": step, "called_off": called_off})
+
+
+def report_verdict(verdict: ResumeVerdict) -> None:
+    """Reports the verdict on a resume. Without daemons, this rank prints it."""
+    text, differs = _sendable(verdict.text), verdict.differs_at >= 0
+    line = f"warning: {text}" if differs else f"resumed from step {verdict.resumed_from}; {text}"
+    fields = msgspec.to_builtins(verdict) | {"text": text}
+    # An earlier coordinator ignores the verdict, and shows only the notice.
+    if hand_over(legacy.worker_report, save=fields, notice=text if differs or verdict.not_restored else ""):
+        with contextlib.suppress(OSError, ValueError):
+            print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)
+    elif differs or verdict.not_restored:
+        _warn(line)
+    else:
+        print_line(line)
+
+
+def report_losses(losses: Sequence[StepLoss]) -> None:
+    """Reports losses for the plot on the job's page."""
+    _send_save(losses=msgspec.to_builtins(losses))
 
 
 def _name(directory: str | Path | None) -> str:

@@ -17,6 +17,7 @@ from seamark._base.environment import (
     MAX_OVERHEAD,
     MIRROR_EVERY,
     MIRROR_INTERFACE,
+    PROBE_AT_SIGTERM,
     SAVE_EVERY,
     SAVE_TIMEOUT,
     parse_bucket_timeout,
@@ -39,6 +40,7 @@ class StateSettings(NamedTuple):
         save_timeout: seconds that a save may take when the job is stopped.
         keep_hours: if set, one additional checkpoint is kept for each period of this many hours.
         bucket_timeout: seconds for which a request to an unreachable bucket is retried.
+        probe_at_sigterm: whether a rank that has saved after SIGTERM runs on to its next backward pass.
     """
 
     max_overhead: Overhead = "auto"
@@ -49,6 +51,7 @@ class StateSettings(NamedTuple):
     save_timeout: float = DEFAULT_SAVE_TIMEOUT
     keep_hours: float | None = None
     bucket_timeout: float = DEFAULT_BUCKET_TIMEOUT
+    probe_at_sigterm: bool = True
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
@@ -97,6 +100,12 @@ def _count(text: str) -> int:
     raise ValueError("is not a number of checkpoints: set it to a whole number, 1 or more")
 
 
+def _switch(text: str) -> bool:
+    if text in ("0", "1"):
+        return text == "1"
+    raise ValueError("is not a switch: set it to 0 or 1")
+
+
 def _interface(text: str) -> str:
     names = sorted(name for name, addresses in interface_addresses().items() if addresses)
     if text in names:
@@ -113,4 +122,5 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     MIRROR_INTERFACE: _interface,
     SAVE_TIMEOUT: parse_save_timeout,
     BUCKET_TIMEOUT: parse_bucket_timeout,
+    PROBE_AT_SIGTERM: _switch,
 }

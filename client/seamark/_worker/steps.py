@@ -26,12 +26,14 @@ class Steps:
     Attributes:
         ended: the number of steps that have ended in this process, in any loop.
         is_observed: whether a snapshot may come so soon that it needs the digests of this step's batches.
+        is_traced: whether this step or the next may be recorded in the trace, with a digest of its batch.
         has_saved: whether the script has saved a checkpoint of its own in this step.
         hook_seconds: the time spent in Seamark's hooks so far.
     """
 
     ended: int = 0
     is_observed: bool = True
+    is_traced: bool = True
     has_saved: bool = False
     hook_seconds: float = 0.0
     sleepers: weakref.WeakSet[Sleeper] = field(default_factory=weakref.WeakSet)

@@ -78,6 +78,8 @@ class Batches(Generic[Batch]):
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
         self._step, self._serves_each_step = STEPS.ended, False
+        self._traced = 0, 0
+        """The number and the digest of the latest batch that was fetched for a traced step."""
         self._is_plain = False
         """Whether the loader skips to its position, so that only the RNG states of its last batches matter."""
         self._needs_later_state = False
@@ -328,6 +330,8 @@ class Batches(Generic[Batch]):
         drawn = drawn_from(generators) if generators else {}
         if drawn or is_observed or (len(self._position.digests) > 1 and not self._is_plain):
             self._record(batch, drawn, is_observed=is_observed)
+        if STEPS.is_traced:
+            self._traced = self._position.taken, digest_of_batch(batch, reads_gpus=False)
         STEPS.hook_seconds += time.perf_counter() - entered - loading
         return batch
 
@@ -458,9 +462,9 @@ class Epoch(Batches[Batch]):
         return min((found.length() for found in self._passes), default=0)
 
     @property
-    def last_digest(self) -> int:
-        """The digest of the last batch, or 0 if that batch was only counted."""
-        return self._position.digests.get(self.taken, 0)
+    def traced_digest(self) -> int:
+        """The digest of the last batch's part in host memory, or 0 if that batch was not fetched for a traced step."""
+        return self._traced[1] if self._traced[0] == self.taken else 0
 
     @property
     def has_data_loader(self) -> bool:

@@ -151,15 +151,6 @@ class Variables:
         finally:
             del self.baseline.objects[name]
 
-    def counters(self) -> dict[str, int]:
-        """Returns the integer variables that the loop has changed."""
-        found: dict[str, int] = {}
-        for scope, variables in self.baseline.variables().items():
-            numbers = {name: value for name, value in variables.items() if type(value) is int}
-            root = self.baseline.roots.get(scope)
-            found |= {name: numbers[name] for name in (root.changed_keys(numbers) if root else numbers)}
-        return found
-
     def _write(self, room: Budget, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> VariableWriter:
         baseline = self.baseline
         addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})

@@ -32,7 +32,7 @@ from seamark._storage.memory.limits import (
     room_for,
     slots_wanted,
 )
-from seamark._storage.memory.mirror import Mirror
+from seamark._storage.memory.mirror import Mirror, exchange_bytes
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
@@ -432,6 +432,14 @@ class MemoryStorage(Storage):
     def _begin_mirror(self, slot: SnapshotSlot, kept: set[Version]) -> None:
         receiver, senders = self._receivers[self._rank], self._senders
         self._mirroring.start(lambda: self._mirror.exchange(slot, receiver, senders, kept, self._is_over))
+
+    def send_to_next_host(self, data: bytes) -> dict[int, bytes]:
+        """Sends a short message where this rank's snapshots are copied to. Returns the messages received, by rank.
+
+        All ranks must call it, in the thread of the votes.
+        """
+        senders = [rank for rank, receiver in enumerate(self._receivers) if receiver == self._rank]
+        return exchange_bytes(self.group, data, self._receivers[self._rank], senders) if self._receivers else {}
 
     def free_unused(self) -> None:
         """Frees staging buffers that exceed the memory budget or that no rank uses. Call it after `follow`."""

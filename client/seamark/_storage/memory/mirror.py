@@ -122,6 +122,20 @@ class Mirror:
         self._rests_until = now + rest_after(now - began, self._every, self._interval)
 
 
+def exchange_bytes(group: Any, data: bytes, receiver: int, senders: Collection[int]) -> dict[int, bytes]:
+    """Sends a short message to ``receiver``, and returns those of ``senders``. All ranks must call it."""
+    # A tensor can't be made from an empty buffer.
+    own = torch.frombuffer(bytearray(b"\0" + data), dtype=torch.uint8)
+    under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(own)), own)]
+    received = {}
+    for sender in senders:
+        length = int(_receive(group, _number(0), sender))
+        received[sender] = bytes(_receive(group, own.new_empty(length), sender).numpy())[1:]
+    for work in under_way:
+        work.wait()
+    return received
+
+
 def _piece(slot: SnapshotSlot, at: int, size: int) -> torch.Tensor:
     return slot.data(at, min(PIECE_BYTES, size - at))
 

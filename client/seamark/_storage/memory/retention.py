@@ -57,6 +57,10 @@ class Vote(NamedTuple):
         unchecked: the rank has not scanned its state for NaN and inf.
         not_finite: a weight or an optimizer tensor has a new NaN or inf.
         differs: the sum is 0 if all replicas still have equal weights and optimizers.
+        has_records: the rank's trace has changed since it was sent to another host.
+        unjudged: the rank has resumed, and the verdict on that is not known yet.
+        compares: the rank has further repeated steps to compare.
+        diverges: one of the rank's repeated steps differs from its first execution.
     """
 
     missing: int = 0
@@ -80,6 +84,10 @@ class Vote(NamedTuple):
     unchecked: int = 0
     not_finite: int = 0
     differs: int = 0
+    has_records: int = 0
+    unjudged: int = 0
+    compares: int = 0
+    diverges: int = 0
 
 
 class Kept(NamedTuple):

@@ -380,7 +380,7 @@ class Tracker:
         """Records an update that the optimizer hook may not see, because a loss scaler may skip it."""
         self.on_optimizer_step(optimizer, has_closure=False)
         if self._lifecycle:
-            self._lifecycle.update_begins(optimizer)
+            self._lifecycle.update_begins()
 
     def _examine_update(self, optimizer: Any, *, has_closure: bool) -> None:
         if self._unprotected_loop or self._has_other_adapter():
@@ -420,7 +420,7 @@ class Tracker:
             if is_in_script and by_hand.site in sites:
                 self._note_update(by_hand, self.levels[: sites.index(by_hand.site) + 1])
                 if self._lifecycle:
-                    self._lifecycle.update_begins(by_hand)
+                    self._lifecycle.update_begins()
             return
         if (weights := self._backward.changed_weights(outputs, has_optimizer=bool(self._optimizers))) is None:
             return

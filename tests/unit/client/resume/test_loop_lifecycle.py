@@ -10,7 +10,6 @@ import torch
 import seamark
 from seamark._engine import pacing
 from seamark._resume.duties import Duties
-from seamark._resume.replay_check import ReplayCheck
 from seamark._state.gradients import OBSERVED_STEPS
 from support.one_rank import new_process
 
@@ -78,13 +77,3 @@ def test_gradients_that_accumulate_over_idle_steps_are_in_the_last_state(awake, 
     new_process()
     resumed, directory = train(210), None
     assert resumed == train(210)
-
-
-def test_a_loop_that_lingers_in_its_step_ignores_the_updates_of_other_objects(awake, monkeypatch):
-    recorded, (own, other) = [], (torch.optim.SGD([torch.ones(1, requires_grad=True)]) for _ in range(2))
-    monkeypatch.setattr(ReplayCheck, "_record", lambda self, step, optimizer: recorded.append(optimizer))
-    next(lingering := iter(seamark.track(None, optimizer=own).steps(3)))
-    other.step()
-    own.step()
-    lingering.close()
-    assert recorded == [own]

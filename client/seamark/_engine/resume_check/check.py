@@ -1,0 +1,266 @@
+"""`ResumeCheck`, which records steps in every attempt and judges those that a resume repeats.
+
+The ranks compare their own records, and agree on the verdict in the background thread of their votes.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+import weakref
+
+from seamark._base import urls
+from seamark._base.environment import STOP_IF_DIFFERENT
+from seamark._engine.pacing import NEVER
+from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of
+from seamark._engine.resume_check.recorder import Recorder
+from seamark._engine.resume_check.stored_trace import StoredTrace
+from seamark._engine.training_run import TrainingRun
+from seamark._state.schema import Metadata
+from seamark._state.tracked_state import TrackedState
+from seamark._storage.memory.retention import Vote
+from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
+from seamark._torch.background import Background
+from seamark._torch.group import gather, own_rank, world_size
+from seamark._worker.hook_errors import contained
+from seamark._worker.notices import abort_job, report_losses, report_verdict
+from seamark._worker.steps import STEPS
+from seamark._worker.suspects import SUSPECTS
+from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
+
+FOLLOWED_STEPS = 16
+"""The number of steps that are recorded after each snapshot. Later, it is one step after each vote."""
+REPORT_EVERY, REPORTED_LOSSES = 5.0, 32
+"""The seconds between two reports of rank 0's losses, and the most losses in one."""
+HOLD = "the verdict is not known yet"
+
+
+class ResumeCheck:
+    """Keeps one rank's trace during one attempt, and checks the resume with which the attempt has begun.
+
+    Construct it on all ranks, right after ``TrainingRun.restore``.
+
+    Args:
+        saved: the metadata of the restored state; None if no state of Seamark's is restored.
+        is_last_saved: False for a loop that the script only passes on its way to the interrupted one.
+    """
+
+    def __init__(self, run: TrainingRun, state: TrackedState, saved: Metadata | None, *, is_last_saved: bool) -> None:
+        self._run, self._snapshots, self._is_last_saved = run, run.snapshots, is_last_saved
+        self._rank, self._ranks, self._resumed_from = own_rank(), world_size(), run.step
+        self._source, directory = run.call.state_source, run.training.directory
+        state.trace = (saved or {}).get("trace") or run.training.job
+        self._trace = StoredTrace(state.trace, run.training.memory, directory and urls.absolute(directory))
+        self._recorder = Recorder(state, self._after_observation)
+        self._lock = threading.Lock()
+        """Protects the records, which the training loop and the thread of the votes both collect."""
+        self._records: dict[int, StepRecord] = {}
+        self._first: dict[int, StepRecord] = {}
+        """The records of earlier attempts, until the verdict. A further failure before then is judged by them too."""
+        self._expected: list[int] = []
+        self._why_not = ""
+        self._is_pending = self._is_unsent = False
+        self._after_vote, self._reported_step = -1, run.step - 1
+        self._reported_at = time.monotonic()
+        self._writer: Background[None] | None = None
+        self._stops = STOP_IF_DIFFERENT in os.environ
+        SUSPECTS.lost, STEPS.is_traced = (), True
+        if saved is not None or run.step:
+            self._expect(saved or {})
+        run.snapshots.follower = weakref.ref(self)
+
+    def _expect(self, saved: Metadata) -> None:
+        run, self._is_pending = self._run, True
+        trace, self._why_not = self._trace.find(run.step, is_in_directory=self._source != "memory")
+        if saved.get("generators", (0, self._ranks))[1] != self._ranks:
+            self._why_not = "the world size has changed"
+        elif run.repeats_bad_step:
+            self._why_not = "a bad step is computed again"
+        elif trace:
+            self._first = {record.step: record for record in trace.records}
+            self._expected = sorted(step for step in self._first if step >= run.step)[:MOST_COMPARED]
+            SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
+        if self._expected:
+            self._why_not = "the loop has ended before a recorded step"
+        if self._expected and self._stops:
+            run.snapshots.holds.add(HOLD)
+        if self._source == "disk":
+            self._trace.note_checkpoint(run.step)
+
+    # --- in the training loop ------------------------------------------------------------------------------
+
+    def before_step(self, step: int) -> int:
+        """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
+        is_due = self._next_recorded(step) == step
+        # The duties run in the step after a vote in any case.
+        self._after_vote = step + 1 if self._snapshots.voted_at == step else -1
+        with contained():
+            self._recorder.end()
+            if self._run.saved_step != self._resumed_from:
+                with self._lock:
+                    self._trace.note_checkpoint(self._run.saved_step)
+            self._collect()
+            if is_due:
+                self._recorder.begin(step)
+        upcoming = self._next_recorded(step + 1)
+        # A step's batch is fetched before the step begins.
+        STEPS.is_traced = is_due or upcoming == step + 1 or STEPS.is_observed
+        return step + 1 if STEPS.is_traced else upcoming - 1
+
+    def _next_recorded(self, step: int) -> int:
+        if step < self._run.latest_snapshot + FOLLOWED_STEPS:
+            return step
+        return min((each for each in (self._after_vote, *self._expected) if each >= step), default=NEVER)
+
+    def before_update(self) -> None:
+        """Reports an update that torch's optimizer hook may not see."""
+        self._recorder.before_update()
+
+    def after_step(self) -> None:
+        """Ends the recording of a step."""
+        self._recorder.end()
+        if self._run.probe:
+            self._end_probe()
+
+    def _after_observation(self) -> None:
+        if self._run.probe:
+            self._end_probe()
+        with contained():
+            self._collect()
+
+    def _end_probe(self) -> None:
+        """Saves the record of the step after SIGTERM, and exits."""
+        probe = self._run.probe
+        assert probe is not None
+        if not self._run.exits:
+            probe.extend(2 * PATIENCE)
+            with contained():
+                self._recorder.wait_for(math.inf)
+                self._collect()
+                self._wait_for_writer()
+                self._trace.write()
+        probe.wait_for_ranks()
+        self._run.exit()
+
+    def _collect(self) -> None:
+        with self._lock:
+            if new := {record.step: record for record in self._recorder.collect()}:
+                self._records = self._records | new
+                self._store()
+
+    def _store(self) -> None:
+        if len(self._records) > 2 * MOST_COMPARED and not self._is_pending:
+            starts = {*(kept.step for kept in self._snapshots.memory.kept.versions()), *self._trace.checkpoints}
+            self._records = worth_keeping(self._records, starts)
+        self._trace.update(self._records | self._first)
+        self._is_unsent = True
+
+    def end(self) -> None:
+        """Ends the recording after the loop. If no vote has brought the verdict, each rank judges for itself."""
+        self._recorder.end()
+        STEPS.is_traced = True
+        with contained():
+            if self._is_pending and (voting := self._snapshots.voting):
+                voting.ends_within(PATIENCE)
+            if self._is_pending:
+                self._recorder.wait_for(math.inf)
+                self._collect()
+                self._judge_alone(self._finding(self._run.step))
+            # The directory may be removed next, and a late write would create it again.
+            self._wait_for_writer()
+            if losses := self._new_losses():
+                report_losses(losses)
+
+    def _judge_alone(self, own: Finding) -> None:
+        self._is_pending = False
+        verdict = verdict_of({self._rank: own}, self._ranks, self._resumed_from, self._source)
+        # If a failure has come before the first repeated step, the next resume gets the verdict.
+        if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
+            self._report(verdict)
+        if verdict.outcome == DIFFERS and self._stops:
+            abort_job(_reason_to_stop(verdict))
+        else:
+            self._snapshots.holds.discard(HOLD)
+
+    def _wait_for_writer(self) -> None:
+        if self._writer:
+            self._writer.ends_within(2 * PATIENCE)
+
+    # --- in the thread of the votes ------------------------------------------------------------------------
+
+    def vote(self, step: int, own: Vote) -> Vote:
+        """Returns ``own`` with the status of this rank's comparison, which covers the steps before ``step``."""
+        with contained():
+            self._recorder.wait_for(step)
+            self._collect()
+        own = own._replace(has_records=self._is_unsent)
+        if not self._is_pending:
+            return own
+        diverges = self._finding(step).differs_at is not None
+        return own._replace(unjudged=True, diverges=diverges, compares=any(each >= step for each in self._expected))
+
+    def follow(self, step: int, vote: Vote) -> None:
+        """Acts on the summed votes: gives the verdict once it is known, and passes the trace on."""
+        storage = self._snapshots.memory
+        if vote.unjudged and (vote.diverges or not vote.compares or vote.leaves):
+            self._judge_together(dict(enumerate(gather(self._finding(step), storage.group))))
+        if vote.has_records:
+            self._is_unsent = False
+            self._trace.keep_copies(storage.send_to_next_host(self._trace.encoded))
+        if not (self._writer and self._writer.is_busy):
+            self._pass_on()
+
+    def _finding(self, step: int) -> Finding:
+        again = {each: self._records[each] for each in self._expected if each < step and each in self._records}
+        finding = compare(self._first, again, self._resumed_from)
+        return finding._replace(why_not=self._why_not, lost=SUSPECTS.lost, possible=SUSPECTS.possible)
+
+    def _judge_together(self, findings: dict[int, Finding]) -> None:
+        snapshots, verdict = self._snapshots, verdict_of(findings, self._ranks, self._resumed_from, self._source)
+        if self._rank == 0:
+            self._report(verdict)
+        if verdict.outcome == DIFFERS and self._stops:
+            # The end of the job must not overtake the verdict.
+            gather(None, snapshots.memory.group)
+            self._is_pending, snapshots.refusal = False, _reason_to_stop(verdict)
+            return
+        with self._lock:
+            earlier = {step: record for step, record in self._first.items() if step < self._resumed_from}
+            self._records, self._first, self._expected, self._is_pending = earlier | self._records, {}, [], False
+            self._store()
+        snapshots.holds.discard(HOLD)
+
+    def _report(self, verdict: ResumeVerdict) -> None:
+        if self._is_last_saved or verdict.outcome == DIFFERS or verdict.not_restored:
+            report_verdict(verdict)
+
+    def _new_losses(self) -> list[StepLoss]:
+        """Returns a sample of the losses since the last call; none on other ranks than 0."""
+        new = [record for step, record in self._records.items() if step > self._reported_step and self._rank == 0]
+        self._reported_at, self._reported_step = time.monotonic(), new[-1].step if new else self._reported_step
+        return [*filter(None, map(loss_of, new[:: len(new) // REPORTED_LOSSES + 1]))]
+
+    def _pass_on(self) -> None:
+        """Writes the trace beside a new checkpoint and reports losses, if either is due, without waiting."""
+        with self._lock:
+            writes = self._trace.is_due(self._records | self._first)
+        losses = self._new_losses() if time.monotonic() > self._reported_at + REPORT_EVERY else []
+        if writes or losses:
+            trace, self._writer = self._trace, self._writer or Background("seamark-trace", can_wait=True)
+
+            def pass_on() -> None:
+                if writes:
+                    trace.write()
+                if losses:
+                    report_losses(losses)
+
+            self._writer.start(pass_on)
+
+
+def _reason_to_stop(verdict: ResumeVerdict) -> str:
+    return (
+        f"--stop-if-different has stopped the job, because the resumed run differs from step {verdict.differs_at} on. "
+        f"The state of step {verdict.resumed_from} is kept. To continue nevertheless, leave out that option"
+    )
