@@ -18,6 +18,9 @@ from seamark._worker.state_settings import Overhead
 
 CREDIT = 2.0
 """Every step gets a snapshot until snapshots have cost this many seconds, so a short test repeats only one step."""
+LEAST_CHARGE = 0.01
+"""The seconds of `CREDIT` that a cheaper snapshot uses up. A run of hundreds of steps is no short test, and the check
+of its resume needs more than one repeated step."""
 VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
 """The maximum seconds and steps between votes, which bound how long it takes all ranks to learn of SIGTERM."""
 LONG_STEP = 2.0
@@ -138,7 +141,7 @@ class Pacing:
         """Records a snapshot's duration. One-time costs, such as an import, are not charged against `CREDIT`."""
         self._costs.append(seconds)
         self._snapshots += 1
-        self._credit -= self.own_cost
+        self._credit -= max(self.own_cost, LEAST_CHARGE)
 
     def add_event(self, step: int, seconds: float, *, has_saved: bool) -> None:
         """Notes a step that has taken long, or in which the script has saved a checkpoint."""

@@ -100,6 +100,7 @@ class TrainingRun:
         guard, snapshots: check and snapshot the state. They exist from `restore` until the run is closed.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
+        has_records: whether a step of this attempt had anything to record for the check of a resume.
         probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
     """
@@ -114,6 +115,7 @@ class TrainingRun:
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
         self.probe: Probe | None = None
+        self.has_records = False
         self.may_go_back = True
 
     # --- the sources of the state --------------------------------------------------------------------------
@@ -331,6 +333,9 @@ class TrainingRun:
         self.exits = True
         if self.probe:
             self.probe.cancel()
+            # That step does not count. If the script catches the exit, the next step raises it again.
+            self.is_in_step = False
+            STEPS.wake()
         sys.exit(EXIT_CODE)
 
     # --- a loop without commits: the ranks decide in their votes -------------------------------------------
@@ -446,8 +451,8 @@ class TrainingRun:
 
     def _begin_probe(self) -> Probe | None:
         settings, seconds = StateSettings.read(), seconds_for_probe(self._pacing.step_seconds)
-        is_wanted = settings.probe_at_sigterm and self._disk is not None and seconds <= settings.save_timeout / 2
-        probes = is_wanted and has_got_sigterm()
+        is_wanted = settings.probe_at_sigterm and self.has_records and self._disk is not None
+        probes = is_wanted and seconds <= settings.save_timeout / 2 and has_got_sigterm()
         is_everywhere = on_all_ranks(probes)
         with self.call.fence.atomic():
             return Probe(seconds, on_all_ranks=is_everywhere) if probes else None

@@ -32,8 +32,6 @@ def test_a_run_survives_each_kind_of_failure(tmp_path: Path, adapter: Adapter) -
 
 
 def test_the_terminal_says_that_a_step_with_hidden_state_differs(tmp_path: Path, adapter: Adapter, monkeypatch) -> None:
-    if adapter is ADAPTERS["torchtitan"]:
-        pytest.skip("this hidden state shows only in the gradients, which are not compared on a GPU")
     monkeypatch.setenv("HIDDEN_STATE", "1")
     terminal = run_job(tmp_path, adapter, tmp_path / "out", f"update:{adapter.steps // 2 + 3}")
-    assert re.search(r"has repeated step \d+, and these differ from the first time", terminal), terminal
+    assert re.search(r"warning: the resumed run differs from step \d+ on", terminal), terminal

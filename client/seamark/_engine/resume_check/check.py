@@ -125,6 +125,7 @@ class ResumeCheck:
             self._end_probe()
 
     def _after_observation(self) -> None:
+        self._run.has_records = True
         if self._run.probe:
             self._end_probe()
         with contained():

@@ -119,4 +119,4 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
     # The file's writer asks where each tensor is in the slot, and at the end whether the slot is still unchanged.
     upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}
     # The optimizer hook calls those who have subscribed to it.
-    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", "ReplayCheck._before_any_update"}
+    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", "Recorder.before_update"}

@@ -47,8 +47,8 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
     ("shape", "kill_at", "before", "after"),
     [
         ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
-        ("batches_from_a_queue", 12, "the queue, pipe or file in batches", "differ from the first time"),
-        ("hidden_counter", 12, "", "has repeated step 5, and these differ from the first time: the gradients"),
+        ("batches_from_a_queue", 12, "the queue, pipe or file in batches", "the resumed run differs"),
+        ("hidden_counter", 12, "", "warning: the resumed run differs from step 5 on: loss"),
     ],
 )
 def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, before, after) -> None:
@@ -268,7 +268,7 @@ def test_a_step_that_is_repeated_because_it_was_bad_may_differ(trial, tmp_path: 
     script.write_text("import os\n" + step.replace(".mean())", ".mean() * scale)"))
     assert [trial(out := tmp_path / "out", script), trial(out, script)] == [1, 0]
     assert "but not when it was computed again" in read(out)
-    assert "differ from the first time" not in read(out)
+    assert "not checked, because a bad step is computed again" in read(out)
 
 
 @pytest.mark.parametrize(
@@ -302,7 +302,7 @@ def test_a_restore_names_an_object_that_has_not_taken_its_state(trial, tmp_path:
         "_state.variables.variables.Variables.packed",
         "_state.tracked_state.TrackedState.moment",
         "_engine.pacing.Pacing.plan",
-        "_resume.replay_check.ReplayCheck._record",
+        "_engine.resume_check.recorder.Recorder._digests",
     ],
 )
 def test_a_bug_in_a_hook_gives_one_warning_and_the_plain_result(trial, tmp_path, script, function) -> None:
