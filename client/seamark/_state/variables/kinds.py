@@ -19,6 +19,7 @@ import socket
 import sys
 import threading
 import types
+import uuid
 from collections import OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
@@ -66,6 +67,7 @@ ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "timedelta": (datetime.timedelta, datetime.timedelta.total_seconds, lambda plain: datetime.timedelta(0, plain)),
     "decimal": (decimal.Decimal, str, decimal.Decimal),
     "fraction": (fractions.Fraction, str, fractions.Fraction),
+    "uuid": (uuid.UUID, str, uuid.UUID),
     "size": (torch.Size, list, torch.Size),
     "dtype": (torch.dtype, str, lambda plain: {str(each): each for each in _dtypes()}[plain]),
     # After a fault, a rank may have a GPU with another number.

@@ -153,7 +153,7 @@ class VariableReader:
         missing = [
             key for key, value in found.items() if value is MISSING or (value is None and saved[key] is not None)
         ]
-        incomplete = [key for key in saved if key not in missing and self._is_incomplete(saved[key])]
+        incomplete = [key for key in saved if key not in missing and self.is_incomplete(saved[key])]
         if not missing and not incomplete:
             return []
         node, left = holder.node, []
@@ -170,7 +170,7 @@ class VariableReader:
                     left += [*markers, key]
         return list(dict.fromkeys(left))
 
-    def _is_incomplete(self, value: Any) -> bool:
+    def is_incomplete(self, value: Any) -> bool:
         """Whether a saved value leads to a new object that lacks an attribute which its code needs."""
         numbers = reachable(self._saved["nodes"], [value]) & self._incomplete.keys() if self._incomplete else ()
         lacking = {(kind, tuple(names)) for kind, names in map(self._incomplete.__getitem__, numbers)}

@@ -261,7 +261,11 @@ class Variables:
         first.apply(keeps_locals=is_other_rank)
         iterators, lost = {}, []
         for number, present, source, position in first.waiting:
-            made = self.iterators.go_to(present, source, position) if self.iterators else MISSING
+            # The iterator runs the code of its source, which may need an attribute that could not be restored.
+            may_fail = number is not None and first.is_incomplete(("new", number))
+            made = MISSING
+            with contextlib.suppress(Exception) if may_fail else contextlib.nullcontext():
+                made = self.iterators.go_to(present, source, position) if self.iterators else MISSING
             if made is MISSING:
                 lost.append(("", kinds.ATTRIBUTES, "an iterator that the loop has made"))
             elif number is not None:

@@ -485,3 +485,32 @@ for step in range(3):
     assert trial(tmp_path, script, kill_at=7) == KILLED
     assert trial(tmp_path, script) == 0
     assert "step 2: continued" in read(tmp_path)
+
+
+LAZY_NOISE = """
+import threading
+
+class Clips(torch.utils.data.Dataset):
+    def __init__(self):
+        self.lock = threading.Lock()
+
+    def __len__(self):
+        return 1000
+
+    def __getitem__(self, index):
+        with self.lock:
+            return torch.ones(4)
+
+class Noise:
+    def draw(self):
+        if not hasattr(self, "loader"):
+            self.loader = torch.utils.data.DataLoader(Clips(), batch_size=4)
+            self.batches = iter(self.loader)
+        return next(self.batches)
+
+noise, total = Noise(), 0.0"""
+
+
+def test_a_loader_that_cannot_be_restored_whole_is_made_again(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT.replace("total = 0.0", LAZY_NOISE).replace("torch.randn(4, 4)", "noise.draw()"))
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]

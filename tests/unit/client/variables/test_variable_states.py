@@ -16,6 +16,7 @@ import random
 import sys
 import threading
 import types
+import uuid
 from pathlib import Path
 
 import numpy as np
@@ -61,7 +62,7 @@ VALUES = [
     frozenset("ab"),
     collections.Counter("aab"), collections.OrderedDict(b=1, a=2), collections.deque([1, 2], maxlen=2), Pair(1, [2]),
     Record(0.5, {1}), argparse.Namespace(lr=0.1), types.SimpleNamespace(a=None), bytearray(b"ab"),
-    array.array("d", [1.5]),
+    array.array("d", [1.5]), {uuid.UUID(int=7): 1},
 ]  # fmt: skip
 
 
