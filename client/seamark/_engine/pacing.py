@@ -133,7 +133,8 @@ class Pacing:
         """Whether `overhead` was measured in steady state, and so is representative of a long run."""
         if self.is_provisional:
             return False
-        if self.interval <= self.step_seconds or (self._credit > CREDIT / 2 and self._trained >= REPORT_AFTER):
+        is_cheap = self._credit > 0 and self.own_cost * self._snapshots < CREDIT / 2
+        if self.interval <= self.step_seconds or (is_cheap and self._trained >= REPORT_AFTER):
             return self._snapshots >= 12
         return self._votes_without_snapshot > len(self._stretches)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from support.checkout import PROGRAMS
 from support.host_memories import whole_steps
 from support.mortal_hosts import MortalHosts
 from support.proofs import SEED, size
@@ -127,6 +128,8 @@ def history(hosts: Hosts, tmp_path_factory: pytest.TempPathFactory) -> History:
         run.process.send_signal(signal.SIGTERM)
         assert run.finish(PATIENCE) == 143, run.text()
         assert "the state of 3 ranks is resharded across 2 now" in run.text()
+        assert "not checked, because the world size has changed" in run.text()
+        assert "the resumed run differs" not in run.text()
     (run.out / "steps").write_text(str(restart.after.finished() + 1))
     with hosts.run(found.home, "2:3") as again:
         found.others["SIGTERM"] = Restart(restart.after, next_start(again, restart.after))
@@ -213,3 +216,13 @@ def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts:
         is_refused(run)
     with hosts.run(tmp_path / "pipeline", "1:2", "--pipeline") as from_disk:
         is_refused(from_disk)
+
+
+def test_the_steps_of_a_lost_host_are_checked_against_the_copy_of_its_trace(hosts: Hosts, tmp_path: Path) -> None:
+    hosts.keep(*"abc")
+    options, script = ("--nnodes", "2", "--nproc-per-node", "1"), PROGRAMS / "hidden_on_one_rank.py"
+    with closing(hosts.head.run(tmp_path, *options, name="traced", script=script, arguments=(str(tmp_path),))) as run:
+        wait_for("the steps", lambda: run.check_alive() or (tmp_path / "pid").exists(), PATIENCE)
+        hosts.destroy(int((tmp_path / "pid").read_text()))
+        assert run.finish(PATIENCE) == 0, run.text()
+        assert re.search(r"warning: the resumed run differs from step \d+ on, on rank 1: loss", run.text()), run.text()

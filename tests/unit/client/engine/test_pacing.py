@@ -82,9 +82,18 @@ def test_the_summary_counts_the_hooks():
     assert line.endswith("a fault repeats up to 200 steps (25.0 s)")
 
 
+def test_the_credit_ends_after_200_snapshots_however_cheap_they_are():
+    pacing, planned = Pacing("auto"), []
+    for step in range(210):
+        pacing.add_stretch(step, Stretch(1, 0.001, 0.0), None)
+        pacing.add_cost(0.001)
+        planned.append(pacing.plan(step, has_snapshot=True).snapshot - step)
+    assert planned.count(1) == 199
+
+
 def test_the_cost_of_a_small_state_is_reported_while_each_step_still_has_a_snapshot():
     pacing, measured = Pacing("auto"), []
-    for step in range(200):
+    for step in range(190):
         pacing.add_stretch(step, Stretch(1, 0.125, 0.0), None)
         pacing.add_cost(0.001)
         assert pacing.plan(step, has_snapshot=True).snapshot == step + 1

@@ -1,0 +1,51 @@
+"""The check of a resume can fail: one of two ranks loses one part of its state, and the verdict is "differs"."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from support.failure_suite import ADAPTERS, SCRIPTS, run_job
+
+pytestmark = pytest.mark.timeout(900)
+
+EVIDENCE = {
+    "RNG": "another RNG state of torch",
+    "position": "another batch",
+    "optimizer": "another optimizer state",
+    "scheduler": "learning rate",
+    "variable": "loss",
+}
+
+
+def drill(home: Path, name: str, part: str, code: int) -> str:
+    adapter = ADAPTERS[name]
+    command = [SCRIPTS / "without_a_part.py", part, *adapter.command]
+    adapter = adapter._replace(command=command, options=(*adapter.options, "--drill", "--stop-if-different"))
+    return run_job(home, adapter, home / "out", "none", code=code)
+
+
+@pytest.fixture(autouse=True)
+def without_gpus(monkeypatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+
+
+@pytest.mark.parametrize("part", EVIDENCE)
+@pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
+def test_a_dropped_part_is_found(tmp_path: Path, name: str, part: str) -> None:
+    terminal = drill(tmp_path, name, part, code=3)
+    difference = re.search(r"warning: the resumed run differs from step \d+ on, on rank 1: (.*?)\. [A-Z]", terminal)
+    assert difference, terminal
+    assert EVIDENCE[part] in difference[1]
+    kept = re.search(r"The state of step (\d+) is kept", terminal)
+    assert kept, terminal
+    assert f"the newest saved state is step {kept[1]} " in terminal
+
+
+@pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
+def test_a_whole_restore_is_identical(tmp_path: Path, name: str) -> None:
+    terminal = drill(tmp_path, name, "nothing", code=0)
+    assert "checked 8 repeated steps: identical" in terminal
+    assert not re.search("warning|Not restored", terminal), terminal

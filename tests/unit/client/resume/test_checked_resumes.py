@@ -1,0 +1,211 @@
+"""The check of a resume with the real engine on one rank, for each source of the state on one host."""
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+import torch
+
+import seamark
+from seamark._base.environment import PROBE_AT_SIGTERM, STOP_IF_DIFFERENT
+from seamark._base.exceptions import RestartAbort
+from seamark._engine import pacing
+from seamark._engine.resume_check import check
+from seamark._storage import traces
+from seamark._worker import preemption
+from support.one_rank import Diary, end_job, new_process
+from support.recorded_steps import compilations
+
+LIBC = ctypes.CDLL(None)
+
+
+class Failure(Exception):
+    pass
+
+
+@pytest.fixture
+def verdicts(memory, monkeypatch):
+    """Returns the verdicts so far. Only the first steps get a snapshot, as if it were expensive."""
+    diary = Diary()
+    monkeypatch.setattr(check, "report_verdict", diary.append)
+    monkeypatch.setattr(pacing, "CREDIT", 0.0)
+    new_process()
+    return diary.read
+
+
+def train(directory, *, fails_at=None, stops_at=None, hidden=False, noise=0.0, steps=40, **options):
+    """Returns the weights. With ``hidden``, the inputs depend on a generator in C."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1))
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    state = seamark.track(directory, model=model, optimizer=optimizer, **{"max_overhead": 1e-9} | options)
+    for step in state.steps(steps):
+        if step == fails_at:
+            raise Failure
+        if step == stops_at:
+            os.kill(os.getpid(), signal.SIGTERM)
+        inputs = torch.randn(16, 4) + (LIBC.lrand48() / 2**29 if hidden else 0)
+        (model(inputs) - inputs[:, :1]).square().mean().backward()
+        for weight in model.parameters() if noise else ():
+            unseeded = torch.Generator().manual_seed(LIBC.lrand48())
+            weight.grad *= 1 + noise * torch.randn(weight.shape, generator=unseeded)
+        optimizer.step()
+        optimizer.zero_grad()
+    return model[0].weight.tolist()
+
+
+def fail(directory, step=12, **options):
+    with pytest.raises(Failure):
+        train(directory, fails_at=step, **options)
+    new_process()
+
+
+def preempt(directory, **options):
+    with pytest.raises(SystemExit, match="143"):
+        train(directory, stops_at=25, **options)
+    preemption._sigterm_received = False
+    end_job()
+
+
+@pytest.mark.parametrize(("hidden", "outcome"), [(False, "identical"), (True, "differs")])
+@pytest.mark.parametrize("source", ["memory", "emergency checkpoint", "SIGTERM"])
+def test_each_source_is_checked(verdicts, tmp_path, source, hidden, outcome):
+    (preempt if source == "SIGTERM" else fail)(tmp_path, hidden=hidden)
+    if source == "emergency checkpoint":
+        end_job()
+    train(tmp_path, hidden=hidden)
+    (verdict,) = verdicts()
+    assert (verdict.outcome, verdict.source) == (outcome, "memory" if source == "memory" else "disk")
+    assert hidden or verdict.compared == (1 if source == "SIGTERM" else 12 - verdict.resumed_from)
+
+
+def test_the_probe_after_sigterm_changes_no_weight(verdicts, tmp_path):
+    preempt(tmp_path / "stopped")
+    resumed = train(tmp_path / "stopped")
+    end_job()
+    assert resumed == train(tmp_path / "plain")
+
+
+def test_without_the_probe_nothing_is_compared_after_sigterm(verdicts, tmp_path, monkeypatch):
+    monkeypatch.setenv(PROBE_AT_SIGTERM, "0")
+    preempt(tmp_path)
+    train(tmp_path)
+    assert [verdict.text for verdict in verdicts()] == ["not checked, because no recorded step is repeated"]
+
+
+def test_a_probe_that_reaches_no_backward_pass_still_ends_the_process(tmp_path):
+    script = """
+import os, signal, sys, threading, torch, seamark
+weight = torch.ones(1, requires_grad=True)
+for step in seamark.track(sys.argv[1], optimizer=torch.optim.SGD([weight])).steps(100):
+    if step == 3:
+        os.kill(os.getpid(), signal.SIGTERM)
+    if step == 5:
+        print("blocked")
+        threading.Event().wait()
+    weight.sum().backward()
+"""
+    ended = subprocess.run([sys.executable, "-c", script, tmp_path], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stdout) == (143, "blocked\n"), ended.stderr
+    assert "step 5: the state is saved" in ended.stderr
+
+
+@pytest.mark.parametrize("noise", [1e-6, 4e-3])
+def test_noisy_gradients_raise_no_alarm(verdicts, noise):
+    fail(None, 30, noise=noise)
+    train(None, noise=noise)
+    assert [verdict.outcome in ("close", "identical") for verdict in verdicts()] == [True]
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        (lambda path: path.write_bytes(path.read_bytes()[:-9]), "the trace of the first pass is damaged"),
+        (lambda path: path.unlink(), "no trace was saved with the checkpoint"),
+        (lambda path: (path.unlink(), path.mkdir()), "the trace can't be read"),
+    ],
+)
+def test_a_damaged_trace_is_not_checked(verdicts, tmp_path, damage, reason):
+    fail(tmp_path, hidden=True)
+    end_job()
+    damage(tmp_path / traces.FOLDER / "rank-0")
+    train(tmp_path, hidden=True)
+    (verdict,) = verdicts()
+    assert verdict.outcome == "not checked"
+    assert verdict.text.startswith(f"not checked, because {reason}")
+
+
+def test_the_trace_of_another_run_in_the_same_directory_is_not_used(verdicts, tmp_path):
+    for name in ("own", "other"):
+        fail(tmp_path / name, hidden=True)
+        end_job()
+    (tmp_path / "other" / traces.FOLDER / "rank-0").replace(tmp_path / "own" / traces.FOLDER / "rank-0")
+    train(tmp_path / "own", hidden=True)
+    assert [verdict.outcome for verdict in verdicts()] == ["not checked"]
+
+
+def test_a_failure_before_the_verdict_does_not_lose_the_first_pass(verdicts):
+    fail(None, hidden=True)
+    with contextlib.suppress(Failure):
+        for _ in seamark.track(None, **objects_of_train()).steps(40):
+            raise Failure
+    new_process()
+    train(None, hidden=True)
+    assert [verdict.outcome for verdict in verdicts()] == ["differs"]
+
+
+def objects_of_train():
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1))
+    return {"model": model, "optimizer": torch.optim.Adam(model.parameters(), lr=0.01)}
+
+
+def test_a_difference_is_not_blamed_on_a_later_exact_resume(verdicts):
+    fail(None, 12, hidden=True)
+    fail(None, 30)
+    train(None)
+    assert [verdict.outcome for verdict in verdicts()] == ["differs", "identical"]
+
+
+def test_stop_if_different_keeps_the_state_from_before_the_resume(verdicts, tmp_path, monkeypatch):
+    fail(tmp_path, hidden=True)
+    monkeypatch.setenv(STOP_IF_DIFFERENT, "1")
+    for _ in range(2):
+        with pytest.raises(RestartAbort, match="--stop-if-different has stopped the job"):
+            train(tmp_path, hidden=True, max_overhead=None, save_every=0)
+        end_job()
+    monkeypatch.delenv(STOP_IF_DIFFERENT)
+    train(tmp_path, hidden=True)
+    found = [(verdict.resumed_from, verdict.outcome) for verdict in verdicts()]
+    assert found == [(found[0][0], "differs")] * 3
+
+
+def test_stop_if_different_lets_an_exact_resume_take_snapshots_again(verdicts, monkeypatch):
+    monkeypatch.setenv(STOP_IF_DIFFERENT, "1")
+    fail(None)
+    fail(None, 30, max_overhead=None)
+    train(None)
+    first, second = verdicts()
+    assert (first.outcome, second.resumed_from) == ("identical", 30)
+
+
+def test_a_long_run_has_a_small_trace(verdicts, memory):
+    train(None, steps=400, max_overhead=None)
+    (data,) = traces.traces_in(memory.within("0"), traces.OWN).values()
+    assert len(traces.Trace.decode(data).records) <= 2 * traces.MOST_COMPARED
+
+
+def test_the_loss_is_recorded_without_the_factor_of_a_grad_scaler(verdicts, memory):
+    weight, scaler = torch.ones(1, requires_grad=True), torch.amp.GradScaler("cpu")
+    for _ in seamark.track(None, optimizer=torch.optim.SGD([weight]), scaler=scaler).steps(2):
+        scaler.scale(3 * weight.sum()).backward()
+    (data,) = traces.traces_in(memory.within("0"), traces.OWN).values()
+    assert [record.losses for record in traces.Trace.decode(data).records] == [(3.0,), (3.0,)]
+
+
+@pytest.mark.parametrize("compiled", ["model", "step"])
+def test_recording_compiles_nothing(verdicts, memory, compiled):
+    assert compilations("cpu", compiled, memory, is_recorded=True) == compilations("cpu", compiled, memory)
