@@ -15,7 +15,7 @@ from recipes.choices import CHOICES, COMPATIBLE_PAIRS, PLAIN, covering_seeds, de
 from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
-from recipes.trial import Verdict, measured_rollbacks, reduced, try_recipe
+from recipes.trial import Verdict, checked_resumes, measured_rollbacks, reduced, try_recipe
 from support.checkout import CACHE
 
 KEPT = CACHE / "recipes"
@@ -64,14 +64,16 @@ def main(words, cover, count, plain, reduces, without_daemons, visible_gpus, sho
         ThreadPoolExecutor(jobs) as pool,
     ):
         results = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
-    verdicts, rollbacks = zip(*results, strict=True)
+    verdicts, rollbacks, resumes = zip(*results, strict=True)
     click.echo(summary(rollbacks))
+    for outcome, count in Counter(outcome for each in resumes for outcome in each).most_common():
+        click.echo(f"{count} resumes: {outcome}")
     click.echo(", ".join(f"{kind}: {count}" for kind, count in Counter(each.kind for each in verdicts).most_common()))
     sys.exit(any(verdict.is_failure for verdict in verdicts))
 
 
 def check(runners, place, recipe, seed, reduces):
-    """Tries one seed, keeps the files of its last failure, and prints and returns its verdict and rollbacks."""
+    """Tries one seed, keeps the files of its last failure, and returns its verdict, rollbacks and resumes."""
 
     def attempt(recipe, kind=None):
         try:
@@ -84,13 +86,13 @@ def check(runners, place, recipe, seed, reduces):
         return verdict
 
     kind, detail = verdict = attempt(recipe)
-    rollbacks = measured_rollbacks(place / str(seed), recipe)
+    rollbacks, resumes = measured_rollbacks(place / str(seed), recipe), checked_resumes(place / str(seed))
     if verdict.is_failure and reduces:
         recipe = reduced(recipe, lambda plainer: attempt(plainer, kind).kind == kind)
     repeated = f" ({'; '.join(map(str, rollbacks))})" if rollbacks else ""
     lines = [f"{seed}: {kind}{repeated}", detail, described(recipe) if verdict.is_failure else ""]
     click.echo("\n    ".join(filter(None, lines)))
-    return verdict, rollbacks
+    return verdict, rollbacks, resumes
 
 
 main(prog_name="scripts/test-recipes.sh")

@@ -95,6 +95,13 @@ def measured_rollbacks(home: Path, recipe: Recipe) -> list[Rollback]:
     return rollbacks(updates, visits, optimizers=1 if recipe["optimizers"] == "one" else 2)
 
 
+def checked_resumes(home: Path) -> list[str]:
+    """Whether each resume of a finished trial was found identical or why it was not checked."""
+    terminal = home / "job/terminal"
+    pattern = r"checked \d+ repeated steps?.*: (identical)|(not checked, because [\w ]+)"
+    return [*map("".join, re.findall(pattern, terminal.read_text()))] if terminal.exists() else []
+
+
 def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
     """The recipe with the plainest value for each choice that the failure does not need."""
     for count in (8, 3, 1):
@@ -214,6 +221,8 @@ def _files(home: Path) -> dict[str, str]:
 
 def _warnings(home: Path) -> set[str]:
     found = re.findall(r"(?:\bnote|\bwarning|\wWarning): (.*)", (home / "terminal").read_text())
+    # These scripts are deterministic, so even losses that are only close are a finding.
+    found += re.findall(r"(?:Not restored:|losses within) .*", (home / "terminal").read_text())
     return {text for text in found if not PROGRESS.match(text)}
 
 

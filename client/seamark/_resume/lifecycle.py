@@ -259,13 +259,10 @@ class Lifecycle:
             self._report(LoopEvent.HOOK_FAILED)
         if not self.is_stepping:
             return
-        step = self.run.step
-        if step > max(self.run.first_step, self.run.snapshots.failed_step):
-            self._report(LoopEvent.CAUGHT_UP)
         with self.collectives():
             # If a duty raises an error that the script catches, the duties are still due.
             self.wake_at = -1
-            following = self._duties.run(step, seconds)
+            following = self._duties.run(self.run.step, seconds)
             # Unless a signal or an internal error has woken them again meanwhile.
             self.wake_at = following if self.wake_at < 0 else 0
 

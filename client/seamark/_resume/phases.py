@@ -13,10 +13,8 @@ class LoopPhase(Enum):
     """No loop is running, and no saved state waits to be loaded. With ``track``, also the time between two loops."""
     SEEKING = auto()
     """A saved state was found, and the adapter fast-forwards the script to its position."""
-    REPLAYING = auto()
-    """The state is loaded, and the steps up to the failure are repeated and compared with their first execution."""
     TRAINING = auto()
-    """The loop runs steps that no earlier attempt has finished."""
+    """The loop runs its steps, and takes snapshots."""
     VOTING_ONLY = auto()
     """After an internal error, this rank takes no snapshots. It still votes, so that no other rank waits for it."""
     UNPROTECTED = auto()
@@ -35,8 +33,6 @@ class LoopEvent(Enum):
     STATE_FOUND = auto()
     LOOP_ENTERED = auto()
     POSITION_REACHED = auto()
-    CAUGHT_UP = auto()
-    """The loop has passed the step at which the previous attempt failed."""
     HOOK_FAILED = auto()
     """Seamark had an internal error outside of its collectives, so the ranks still agree on the next one."""
     GAVE_UP = auto()
@@ -70,8 +66,7 @@ class Transition(NamedTuple):
     effects: tuple[Effect, ...] = ()
 
 
-_PROTECTED = (LoopPhase.REPLAYING, LoopPhase.TRAINING)
-STEPPING = (*_PROTECTED, LoopPhase.VOTING_ONLY)
+STEPPING = (LoopPhase.TRAINING, LoopPhase.VOTING_ONLY)
 """The phases in which steps are counted."""
 
 _LEAVE = (Effect.UNWATCH, Effect.RESTORE_SIGTERM)
@@ -82,9 +77,8 @@ _ROWS: list[tuple[tuple[LoopPhase, ...], LoopEvent, LoopPhase | None, tuple[Effe
     ((LoopPhase.SETUP,), LoopEvent.STATE_FOUND, LoopPhase.SEEKING, ()),
     ((LoopPhase.SETUP,), LoopEvent.LOOP_ENTERED, LoopPhase.TRAINING, (Effect.WATCH,)),
     ((LoopPhase.SEEKING, *STEPPING), LoopEvent.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
-    ((LoopPhase.SEEKING,), LoopEvent.POSITION_REACHED, LoopPhase.REPLAYING, (Effect.LOAD_STATE,)),
-    ((LoopPhase.REPLAYING,), LoopEvent.CAUGHT_UP, LoopPhase.TRAINING, ()),
-    (_PROTECTED, LoopEvent.HOOK_FAILED, LoopPhase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
+    ((LoopPhase.SEEKING,), LoopEvent.POSITION_REACHED, LoopPhase.TRAINING, (Effect.LOAD_STATE,)),
+    ((LoopPhase.TRAINING,), LoopEvent.HOOK_FAILED, LoopPhase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
     ((LoopPhase.SEEKING,), LoopEvent.GAVE_UP, LoopPhase.REFUSED, ()),
     ((LoopPhase.SETUP,), LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, (Effect.RELEASE_STATE,)),
     (STEPPING, LoopEvent.GAVE_UP, LoopPhase.UNPROTECTED, (Effect.END_CHECK, *_CLOSE)),

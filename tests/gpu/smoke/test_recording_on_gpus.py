@@ -29,10 +29,12 @@ def test_the_steps_after_a_snapshot_are_recorded_without_a_synchronization(memor
     # torch's debug mode does not see a wait for an event.
     waiting, wait_for = [], Recorder.wait_for
     monkeypatch.setattr(Recorder, "wait_for", lambda *given: waiting.append(threading.get_ident()) or wait_for(*given))
+    quiet_steps = 0
     try:
         for batch in state.epoch(batches):
             # A vote lets the loader digest the next batch on the GPU, which is no part of the recording.
             is_quiet = state._run.snapshots.voted_at < state.step < state._run.snapshots._plan.vote - 1
+            quiet_steps += is_quiet and state.step < 16
             torch.cuda.set_sync_debug_mode("error")
             losses.append((loss := model(batch).square().mean()).detach())
             scaler.scale(loss).backward()
@@ -43,6 +45,7 @@ def test_the_steps_after_a_snapshot_are_recorded_without_a_synchronization(memor
     records = traces.Trace.decode(traces.traces_in(memory.within("0"), traces.OWN)[0]).records
     assert [record.losses for record in records[:16]] == [(loss.item(),) for loss in losses[:16]]
     assert all(record.on_gpu for record in records)
+    assert quiet_steps
     assert waiting
     assert threading.get_ident() not in waiting
 
