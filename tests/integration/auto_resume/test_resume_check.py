@@ -47,5 +47,6 @@ def test_a_dropped_part_is_found(tmp_path: Path, name: str, part: str) -> None:
 @pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
 def test_a_whole_restore_is_identical(tmp_path: Path, name: str) -> None:
     terminal = drill(tmp_path, name, "nothing", code=0)
-    assert "checked 8 repeated steps: identical" in terminal
+    # Rank 0 may have recorded the step before which rank 1 died.
+    assert re.search("checked [89] repeated steps: identical", terminal), terminal
     assert not re.search("warning|Not restored", terminal), terminal

@@ -3,6 +3,7 @@
 The model gets a variable on which its loss depends.
 """
 
+import gc
 import os
 import runpy
 import sys
@@ -17,6 +18,7 @@ from seamark._state.variables.reader import VariableReader
 
 PART, SCRIPT = sys.argv[1:]
 forward, load_object, go_before_last = small_training.Net.forward, TrainingState._load_object, Epoch.go_before_last
+load = pending_state.PendingState.load
 
 
 def forward_with_warm_up(self, rows):
@@ -25,9 +27,16 @@ def forward_with_warm_up(self, rows):
 
 
 def load_other_objects(self, name, *more, **named):
-    dropped = {"optimizer": torch.optim.Optimizer, "scheduler": torch.optim.lr_scheduler.LRScheduler}[PART]
-    if not isinstance(self._stateful[name], dropped):
+    if not isinstance(self._stateful[name], torch.optim.Optimizer):
         load_object(self, name, *more, **named)
+
+
+def load_and_reset_schedulers(self, *more):
+    # A trainer's scheduler is one of its objects, and that of a custom loop is a variable.
+    load(self, *more)
+    for thing in gc.get_objects():
+        if issubclass(type(thing), torch.optim.lr_scheduler.LRScheduler):
+            thing.last_epoch, thing._step_count = 0, 1
 
 
 def go_to_start_of_epoch(self, position, *more):
@@ -43,6 +52,8 @@ if os.environ["RANK"] == "1":
         Epoch.go_before_last = go_to_start_of_epoch
     elif PART == "variable":
         VariableReader.apply = lambda *_, **__: None
-    elif PART != "nothing":
+    elif PART == "scheduler":
+        pending_state.PendingState.load = load_and_reset_schedulers
+    elif PART == "optimizer":
         TrainingState._load_object = load_other_objects
 runpy.run_path(SCRIPT, run_name="__main__")
