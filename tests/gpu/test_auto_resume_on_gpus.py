@@ -32,7 +32,7 @@ def test_faults_change_no_step_no_log_and_no_checkpoint(home: Path, kind: str) -
     command = [WITH_TRANSFORMERS, *kind.split()]
     terminal = train_with_faults(home, FAULTS, command, *PRELOAD)
     check_same_training(home / "out", train_plainly(home / "plain", command))
-    assert terminal.count("note:") == 1, terminal
+    assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
     assert ("FSDP2" in terminal) == ("fsdp" in kind)
 
 

@@ -27,5 +27,5 @@ def test_a_kill_changes_no_step(home, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
     (script := home / "train.py").write_text(SCRIPT)
     terminal = train_with_faults(home, "backward:6", [script], ranks=1)
-    assert terminal.count("note:") == 1, terminal
+    assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
     assert check_same_training(home / "out", train_plainly(home / "plain", [script], ranks=1), ranks=1)[0] < 6

@@ -19,4 +19,4 @@ def test_faults_change_no_step_and_no_variable(home: Path, kind: str, monkeypatc
     command = [PROGRAMS / "own_loops" / "on_ranks.py", kind, "cuda"]
     terminal = train_with_faults(home, "backward:4,evaluation:6", command)
     check_same_training(home / "out", train_plainly(home / "plain", command))
-    assert terminal.count("note:") == 1, terminal
+    assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal

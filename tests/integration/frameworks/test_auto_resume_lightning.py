@@ -26,7 +26,7 @@ def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: P
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
     assert "auto-resume is attached to Trainer (Lightning" in terminal
     assert "not tested" not in terminal
-    assert kind != "ddp" or terminal.count("note:") == 1, terminal
+    assert kind != "ddp" or (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
     assert "to start again, remove" in train_with_faults(tmp_path, faults, command, *PRELOAD)
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))[-1] == 0
     assert not list(tmp_path.glob("out/_seamark*"))

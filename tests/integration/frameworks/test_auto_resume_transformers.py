@@ -28,7 +28,7 @@ WITH_PEFT = pytest.param("peft", marks=pytest.mark.skipif(not importlib.util.fin
 def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
     command, faults = [WITH_TRANSFORMERS, *kind.split()], "backward:3,evaluation:5,update:6,save:10,term:12"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
-    assert terminal.count("note:") == 1, terminal
+    assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
     assert "auto-resume is attached to Trainer (transformers" in terminal
     assert "to start again, remove trained/_seamark" in train_with_faults(tmp_path, faults, command, *PRELOAD)
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))[-1] == 0

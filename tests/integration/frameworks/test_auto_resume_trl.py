@@ -43,7 +43,7 @@ def test_two_kills_change_neither_the_weights_nor_the_curve_of_the_loss(tmp_path
     assert losses(tmp_path / "out") == losses(plain)
     assert len(losses(plain)) == 6
     assert "attached to SFTTrainer" in terminal
-    assert terminal.count("note:") == 1, terminal
+    assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
 
 
 @pytest.mark.parametrize("method", ["grpo", "dpo"])

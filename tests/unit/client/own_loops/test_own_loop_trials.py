@@ -47,7 +47,7 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
     ("shape", "kill_at", "before", "after"),
     [
         ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
-        ("batches_from_a_queue", 12, "the queue, pipe or file in batches", "the resumed run differs"),
+        ("batches_from_a_queue", 12, "", "Suspects: batches"),
         ("hidden_counter", 12, "", "warning: the resumed run differs from step 5 on: loss"),
     ],
 )
@@ -293,7 +293,7 @@ def test_a_restore_names_an_object_that_has_not_taken_its_state(trial, tmp_path:
     forgetful = "optimizer.register_load_state_dict_post_hook(lambda loaded: loaded.state.clear())\ntotal = 0.0"
     script.write_text(SCRIPT.replace("total = 0.0", forgetful))
     assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
-    assert "these differ from the snapshot: optimizer." in read(tmp_path)
+    assert "Not restored: optimizer" in read(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -158,7 +158,7 @@ def test_a_training_in_a_package_resumes_with_the_plain_result(trial, tmp_path, 
     assert [trial(out, script, kill_at=at) for at in (29, 15, 0)] == [KILLED, KILLED, 0], read(out)
     assert read(out, "result") == read(plain, "result"), read(out)
     assert len(read(out, "moments")) < len(read(plain, "moments")) + 16
-    assert {note[:37] for note in notes(out)} == set(["the loader of Mixing keeps its worker"] * ("workers" in name))
+    assert notes(out) == []
 
 
 @pytest.mark.parametrize("is_required", [False, True])
