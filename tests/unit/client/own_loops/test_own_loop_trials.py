@@ -47,7 +47,7 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
     ("shape", "kill_at", "before", "after"),
     [
         ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
-        ("batches_from_a_queue", 12, "", "Suspects: batches"),
+        ("batches_from_a_queue", 12, "", "Snapshots may not cover: batches"),
         ("hidden_counter", 12, "", "warning: the resumed run differs from step 5 on: loss"),
     ],
 )
