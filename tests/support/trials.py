@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from support.checkout import PROGRAMS
 
 SCRIPTS = PROGRAMS / "own_loops"
 KILLED, ABORTED = -9, 130
+PLAIN_VERDICT = re.compile(r"seamark: resumed from step \d+; (checked .*: identical|not checked)(?!.*Not restored)")
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +39,7 @@ def read(directory: Path, name: str = "terminal") -> str:
 
 def notes(directory: Path) -> list[str]:
     usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: fast-forwarding to")
-    lines = read(directory).splitlines()
+    lines = [line for line in read(directory).splitlines() if not PLAIN_VERDICT.match(line)]
     return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
 
 
