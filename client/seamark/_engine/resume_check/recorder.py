@@ -135,7 +135,7 @@ class Recorder:
         return digests | ({BATCH: epoch.traced_digest} if epoch and epoch.traced_digest else {})
 
 
-def _is_on_host(number: object) -> bool:
+def _is_on_host(number: Any) -> bool:
     """Returns whether ``number`` is a scalar that can be read without waiting for a GPU."""
     return isinstance(number, int | float) or (type(number) is torch.Tensor and number.is_cpu and number.numel() == 1)
 
