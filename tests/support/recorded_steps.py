@@ -33,7 +33,7 @@ def compilations(device: str, compiled: str, memory: HostMemory, *, is_recorded:
         for _ in seamark.track(None, model=model, optimizer=optimizer, max_overhead=1e-9).steps(120):
             step(torch.randn(8, 4, device=device))
     if is_recorded:
-        records = traces.Trace.decode(traces.traces_in(memory.within("0"), traces.OWN)[0]).records
+        records = traces.RankTrace.decode(traces.traces_in(memory.within("0"), traces.OWN)[0]).records
         assert 16 <= len(records) < 100
         assert all(len(record.losses) == 1 for record in records)
     end_job()

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, NoReturn
 from seamark._base.environment import RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
-from seamark._engine.resume_check.probe import Probe, seconds_for_probe
+from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
 from seamark._engine.save_schedule import EverySeconds, SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.step_clock import StepClock
@@ -114,7 +114,7 @@ class TrainingRun:
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
-        self.probe: Probe | None = None
+        self.probe: SigtermProbe | None = None
         self.has_records = False
         self.may_go_back = True
 
@@ -320,7 +320,7 @@ class TrainingRun:
         error = error or (self._directory.store.doubt if self._directory else "")
         return f"the state is not saved ({error})" if error else SAVED
 
-    def _exit_at_sigterm(self, step: int, outcome: str, probe: Probe | None = None) -> None:
+    def _exit_at_sigterm(self, step: int, outcome: str, probe: SigtermProbe | None = None) -> None:
         """Logs ``outcome`` and exits, or begins the ``probe``, if this rank received SIGTERM. Other ranks continue."""
         if has_got_sigterm():
             log.warning("step %d: %s, and this process ends, because it was told to stop", step, outcome)
@@ -449,13 +449,13 @@ class TrainingRun:
         self._secure(state)
         self._exit_at_sigterm(self.step, self._outcome(error), self._begin_probe() if has_next_step else None)
 
-    def _begin_probe(self) -> Probe | None:
+    def _begin_probe(self) -> SigtermProbe | None:
         settings, seconds = StateSettings.read(), seconds_for_probe(self._pacing.step_seconds)
         is_wanted = settings.probe_at_sigterm and self.has_records and self._disk is not None
         probes = is_wanted and seconds <= settings.save_timeout / 2 and has_got_sigterm()
         is_everywhere = on_all_ranks(probes)
         with self.call.fence.atomic():
-            return Probe(seconds, on_all_ranks=is_everywhere) if probes else None
+            return SigtermProbe(seconds, on_all_ranks=is_everywhere) if probes else None
 
     def _leave_to_last_save(self, state: TrackedState) -> str | None:
         if not (self._disk and self._directory and self._directory.has_manifests and self._memory.outlives):

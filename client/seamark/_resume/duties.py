@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from seamark._engine.pacing import NEVER
-from seamark._engine.resume_check.check import ResumeCheck
+from seamark._engine.resume_check.check import ResumeChecker
 from seamark._engine.training_run import TrainingRun
 from seamark._state.gradients import OBSERVED_STEPS
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -36,7 +36,7 @@ class Duties:
         self,
         run: TrainingRun,
         state: TrackedState,
-        check: ResumeCheck,
+        check: ResumeChecker,
         of_adapter: Sequence[Duty],
         *,
         is_optional: bool,

@@ -27,7 +27,7 @@ from typing import Any
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP
-from seamark._engine.resume_check.check import ResumeCheck
+from seamark._engine.resume_check.check import ResumeChecker
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._resume.drill import prepare_drill
 from seamark._resume.duties import Duties, Duty
@@ -151,7 +151,7 @@ class Lifecycle:
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
             self._latest = self._begin_error_reports(saved, is_restored=found is not None)
-            resume_check = ResumeCheck(run, state, saved if found else None, is_last_saved=record.is_last_saved)
+            resume_check = ResumeChecker(run, state, saved if found else None, is_last_saved=record.is_last_saved)
             if drill := prepare_drill(run, state, saved):
                 duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)

@@ -51,7 +51,7 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     on_gpu: bool = False
 
 
-class Trace(msgspec.Struct, frozen=True):
+class RankTrace(msgspec.Struct, frozen=True):
     """The records of one rank.
 
     Attributes:
@@ -73,7 +73,7 @@ class Trace(msgspec.Struct, frozen=True):
         return _SIGNATURE + zlib.crc32(body).to_bytes(4, "little") + body
 
     @classmethod
-    def decode(cls, data: bytes) -> Trace:
+    def decode(cls, data: bytes) -> RankTrace:
         """Reads the result of `encode`, or raises `DamagedTrace`."""
         body = data[len(_SIGNATURE) + 4 :]
         if data == _SIGNATURE + zlib.crc32(body).to_bytes(4, "little") + body:

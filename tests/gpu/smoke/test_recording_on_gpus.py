@@ -42,7 +42,7 @@ def test_the_steps_after_a_snapshot_are_recorded_without_a_synchronization(memor
             torch.cuda.set_sync_debug_mode("error" if is_quiet else "default")
     finally:
         torch.cuda.set_sync_debug_mode("default")
-    records = traces.Trace.decode(traces.traces_in(memory.within("0"), traces.OWN)[0]).records
+    records = traces.RankTrace.decode(traces.traces_in(memory.within("0"), traces.OWN)[0]).records
     assert [record.losses for record in records[:16]] == [(loss.item(),) for loss in losses[:16]]
     assert all(record.on_gpu for record in records)
     assert quiet_steps

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from seamark._storage.traces import Trace, read_trace
+from seamark._storage.traces import RankTrace, read_trace
 from support.spot_machines import Machine, saved_steps
 
 pytestmark = pytest.mark.timeout(600)
@@ -15,7 +15,7 @@ IDENTICAL = re.compile(r"resumed from step \d+;.* checked \d+ repeated steps?: i
 def has_trace_after_newest_checkpoint(machine, bucket):
     directory = re.search(r"which is saved in (\S+)", machine.text)[1]
     try:
-        traces = [Trace.decode(read_trace(directory, rank)) for rank in range(2)]
+        traces = [RankTrace.decode(read_trace(directory, rank)) for rank in range(2)]
     except FileNotFoundError:
         return False
     return all(trace.has_step_from(saved.step) for trace in traces for saved in saved_steps(bucket))

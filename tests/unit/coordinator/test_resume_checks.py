@@ -70,6 +70,13 @@ def test_a_verdict_belongs_to_the_incident_that_its_process_has_followed():
     assert status(job.job, job.now).checks.continues_from == 30
 
 
+def test_a_difference_that_several_ranks_report_counts_once():
+    job = Checked()
+    for rank in range(3):
+        job.tell(msgspec.structs.replace(OTHER, rank=rank))
+    assert job.job.checks.counts == {DIFFERS: 1}
+
+
 def test_a_difference_outlasts_later_verdicts_and_a_restart_of_the_coordinator():
     job = Checked()
     assert any(isinstance(effect, Persist) for effect in job.tell(OTHER))

@@ -1,4 +1,4 @@
-"""`ResumeCheck`, which records steps in every attempt and judges those that a resume repeats.
+"""`ResumeChecker`, which records steps in every attempt and judges those that a resume repeats.
 
 The ranks compare their own records, and agree on the verdict in the background thread of their votes.
 """
@@ -37,7 +37,7 @@ REPORT_EVERY, REPORTED_LOSSES = 5.0, 32
 HOLD = "the verdict is not known yet"
 
 
-class ResumeCheck:
+class ResumeChecker:
     """Keeps one rank's trace during one attempt, and checks the resume with which the attempt has begun.
 
     Construct it on all ranks, right after ``TrainingRun.restore``.

@@ -1,4 +1,4 @@
-"""`Probe`, which lets a rank run on after SIGTERM until it has recorded the next step.
+"""`SigtermProbe`, which lets a rank run on after SIGTERM until it has recorded the next step.
 
 A resume after SIGTERM repeats no finished step, so there would be nothing to compare otherwise.
 """
@@ -24,7 +24,7 @@ def seconds_for_probe(step_seconds: float) -> float:
     return max(USUAL_STEPS * step_seconds, SHORTEST)
 
 
-class Probe:
+class SigtermProbe:
     """Ends this process, whose state is saved, if it has not reached a backward pass within ``seconds``.
 
     Args:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
 from seamark._storage import traces
-from seamark._storage.traces import COPY, OWN, DamagedTrace, StepRecord, Trace
+from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, StepRecord
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.suspects import SUSPECTS
@@ -42,7 +42,7 @@ class StoredTrace:
         """The number of records after the latest checkpoint that the directory has."""
         self.encoded, self._why_not = b"", NOTHING_REPEATED
 
-    def find(self, step: int, *, is_in_directory: bool) -> tuple[Trace | None, str]:
+    def find(self, step: int, *, is_in_directory: bool) -> tuple[RankTrace | None, str]:
         """Returns this rank's trace, and why it may have no step to compare. Must be called on all ranks.
 
         Args:
@@ -77,18 +77,18 @@ class StoredTrace:
             if rank in missing and neighbours[rank % len(neighbours)] == self._rank:
                 yield rank, data
 
-    def _valid(self, candidates: Iterable[bytes]) -> list[Trace]:
+    def _valid(self, candidates: Iterable[bytes]) -> list[RankTrace]:
         found = []
         for data in filter(None, candidates):
             try:
-                found.append(Trace.decode(data))
+                found.append(RankTrace.decode(data))
             except DamagedTrace:
                 self._why_not = DAMAGED
         return [each for each in found if (each.run, each.ranks) == (self._run, self._ranks)]
 
     def update(self, records: Mapping[int, StepRecord]) -> None:
         """Replaces the trace in this host's memory."""
-        trace = Trace(self._run, self._ranks, list(records.values()), SUSPECTS.possible, tuple(self.checkpoints))
+        trace = RankTrace(self._run, self._ranks, list(records.values()), SUSPECTS.possible, tuple(self.checkpoints))
         self.encoded = trace.encode()
         # If the memory is full, no snapshot is taken either, and that is reported.
         with contextlib.suppress(OSError):

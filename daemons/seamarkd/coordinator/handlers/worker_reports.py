@@ -284,6 +284,8 @@ class WorkerReports:
         # After a restart of the coordinator, the processes of a running job are not known at once.
         is_replaced = known.incarnation != message.incarnation if known else job.state == "STARTING"
         incident = job.incidents.before_resume(job.generation - 1 if is_replaced else job.generation)
+        if job.checks.is_known(verdict, incident):
+            return []
         job.checks = job.checks.with_verdict(verdict, incident, now + self._cluster.unix_offset)
         self._cluster.counts.verdicts[job.checks.kept[-1].verdict.outcome] += 1
         return [persist(job), *self._cluster.notify_followers(job)]

@@ -31,6 +31,16 @@ class JobChecks(Struct, frozen=True):
         """The first verdict that has found a difference."""
         return next((check for check in self.kept if check.verdict.outcome == DIFFERS), None)
 
+    def is_known(self, verdict: ResumeVerdict, incident: int) -> bool:
+        """Returns whether another rank has already reported that this resume differs.
+
+        The ranks judge separately if the script leaves its loop before they have agreed.
+        """
+        if not self.kept or self.kept[-1].incident != incident:
+            return False
+        last = self.kept[-1].verdict
+        return last.outcome == DIFFERS and last.resumed_from == verdict.resumed_from and last.rank != verdict.rank
+
     def with_verdict(self, verdict: ResumeVerdict, incident: int, date: float) -> JobChecks:
         """Returns these verdicts and a new one, which follows the incident with this number, or none if it is 0."""
         verdict = _bounded(verdict)

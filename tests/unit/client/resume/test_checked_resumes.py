@@ -195,7 +195,7 @@ def test_stop_if_different_lets_an_exact_resume_take_snapshots_again(verdicts, m
 def test_a_long_run_has_a_small_trace(verdicts, memory):
     train(None, steps=400, max_overhead=None)
     (data,) = traces.traces_in(memory.within("0"), traces.OWN).values()
-    assert len(traces.Trace.decode(data).records) <= 2 * traces.MOST_COMPARED
+    assert len(traces.RankTrace.decode(data).records) <= 2 * traces.MOST_COMPARED
 
 
 def test_the_loss_is_recorded_without_the_factor_of_a_grad_scaler(verdicts, memory):
@@ -203,7 +203,7 @@ def test_the_loss_is_recorded_without_the_factor_of_a_grad_scaler(verdicts, memo
     for _ in seamark.track(None, optimizer=torch.optim.SGD([weight]), scaler=scaler).steps(2):
         scaler.scale(3 * weight.sum()).backward()
     (data,) = traces.traces_in(memory.within("0"), traces.OWN).values()
-    assert [record.losses for record in traces.Trace.decode(data).records] == [(3.0,), (3.0,)]
+    assert [record.losses for record in traces.RankTrace.decode(data).records] == [(3.0,), (3.0,)]
 
 
 @pytest.mark.parametrize("compiled", ["model", "step"])

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._engine.resume_check.comparison import Finding, compare, verdict_of
-from seamark._storage.traces import MOST_COMPARED, DamagedTrace, StepRecord, Trace, worth_keeping
+from seamark._storage.traces import MOST_COMPARED, DamagedTrace, RankTrace, StepRecord, worth_keeping
 
 RESUMED = 100
 DIGESTS = {"batch": 1, "optimizer": 2, "RNG state of torch": 3}
@@ -133,12 +133,12 @@ def test_ranks_without_a_trace_are_counted():
 
 
 def test_any_damage_to_a_stored_trace_is_found():
-    data = (trace := Trace("run", 2, list(first_pass().values())[:3], ("cache",), (90,))).encode()
-    assert Trace.decode(data) == trace
+    data = (trace := RankTrace("run", 2, list(first_pass().values())[:3], ("cache",), (90,))).encode()
+    assert RankTrace.decode(data) == trace
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             with pytest.raises(DamagedTrace):
-                Trace.decode(damaged)
+                RankTrace.decode(damaged)
 
 
 def test_a_trace_keeps_a_bounded_number_of_records_after_each_possible_resume():
