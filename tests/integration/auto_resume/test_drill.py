@@ -38,6 +38,7 @@ def test_a_drill_repeats_eight_steps_and_is_no_failure(tmp_path: Path, name: str
         )
     assert terminal.count("Seamark kills rank 1 on purpose") == terminal.count(KILLED) == 1, terminal
     assert re.search(r"resumed from step \d+.*a pause of .* 8 repeated steps", terminal), terminal
+    assert re.search(r"checked [89] repeated steps: identical", terminal), terminal
     assert not re.search("SIGKILL|lost \\(|Traceback|warning|no drill|without its drill", terminal), terminal
     assert [failure["cause"]["kind"] for failure in incident["failures"]] == ["injected"]
     assert f"drill: rank 1 {KILLED}" in why
@@ -57,6 +58,17 @@ def test_neither_a_later_failure_nor_a_later_job_repeats_the_drill(tmp_path: Pat
     second = run_job(tmp_path / "2", adapter, out, faults)
     assert second.count("there is no drill, because an earlier job of this run had --drill") == 1, second
     assert not re.search(f"{KILLED}|without its drill", second), second
+
+
+def test_a_drill_that_differs_stops_with_a_command_that_continues(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("HIDDEN_STATE", "1")
+    adapter = ADAPTERS["custom"]
+    adapter = adapter._replace(options=(*adapter.options, "--drill", "--stop-if-different"))
+    terminal = run_job(tmp_path, adapter, tmp_path / "out", "none", code=3)
+    command = terminal.partition("command again: ")[2].partition(" leave out --stop-if-different")[0]
+    assert "--drill" in command, terminal
+    assert "--stop-if-different" not in command
+    assert "failed rank's log" not in terminal
 
 
 def drilled(home: Path, variant: str, *options: str) -> str:

@@ -73,6 +73,7 @@ SUBMIT_TIMEOUT = 60.0
 LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
+STOP_OPTION = "--stop-if-different"
 PIDS_SHOWN = 64
 MAX_ARGUMENTS_0_1_0 = 10_000
 """The max number of arguments that a 0.1.0 coordinator accepts. It drops a job with more, without replying."""
@@ -459,7 +460,9 @@ class Follower:
         self._print(result if has_failed else "")
         if status.unsaved not in self._notes and status.unsaved not in status.saved:
             self._print(status.unsaved)
-        command = command_line([word for word in sys.argv if word != "--from-scratch"]) if self._continue_hint else ""
+        # With an option that has stopped the job, the same command would stop again.
+        left_out = ["--from-scratch", *([STOP_OPTION] if f"{STOP_OPTION} has stopped" in status.result else [])]
+        command = command_line([word for word in sys.argv if word not in left_out]) if self._continue_hint else ""
         for text in saved_lines(status, command, terminated=self._signals.terminated):
             if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
                 continue  # The same command would be refused again.
@@ -468,6 +471,8 @@ class Follower:
                 whole = command_line(with_options(sys.argv, self._script_words, shlex.split(options)))
                 self._print(whole and f"  {whole}")
             if text.startswith(GOES_ON):
+                if STOP_OPTION in left_out:
+                    self._print(f"leave out {STOP_OPTION}, which would stop the job again")
                 if "--from-scratch" in sys.argv:
                     self._print("leave out --from-scratch, which would delete that state")
                 # The same command is not enough for a script that names its directory by the time.

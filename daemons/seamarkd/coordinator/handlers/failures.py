@@ -98,6 +98,7 @@ class Failures:
     def _restart_after_drill(self, now: float, job: Job, drill: Drill) -> list[Effect]:
         """Restarts all workers as after a kill, under any policy and without a charge."""
         job.progress.excuse(now, run_of(job, 0))
+        job.log_tail = []
         # The rank has completed steps, although its agent may not have reported them yet.
         job.last_step_at = now
         return self._lifecycle.restart(now, job, f"{drill.text}; all workers are restarted", after_fault=True)
