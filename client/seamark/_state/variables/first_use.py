@@ -76,10 +76,11 @@ class FirstUse:
     def is_needed(self, name: str) -> bool:
         """Whether the code would read ``name`` without having checked or assigned it."""
         name = self._prefix + name
-        of_stores = {guard for store in self._stores[name] for guard in self._guards(store, frozenset.union)}
+        guards = (guard for store in self._stores[name] for guard in self._guards(store, frozenset.union))
+        of_first_use = {guard for guard in guards if self._markers_in(guard)}
         return not self._is_checked(name) and any(
             not any(_comes_before(store, load) for store in self._stores[name])
-            and not any(name in guard.tested or guard in of_stores for guard in self._guards(load, _common))
+            and not any(name in guard.tested or guard in of_first_use for guard in self._guards(load, _common))
             for load in self._loads[name]
         )
 
@@ -110,7 +111,10 @@ class FirstUse:
 
     def _markers(self, store: Use) -> set[str]:
         guards = (guard for guard in self._guards(store, frozenset.union) if store.name not in guard.tested)
-        return {name for guard in guards for name in guard.tested - guard.computed if self._is_set_by(name, guard)}
+        return set[str]().union(*map(self._markers_in, guards))
+
+    def _markers_in(self, guard: Guard) -> set[str]:
+        return {name for name in guard.tested - guard.computed if self._is_set_by(name, guard)}
 
     def _is_set_by(self, name: str, guard: Guard) -> bool:
         """Whether ``name`` changes because the guarded code has run, unlike a switch that other code sets."""

@@ -408,5 +408,7 @@ def _paths_in(saved: Mapping[str, Any]) -> Iterator[Path]:
             yield path
         else:
             pairs = zip(keys, values, strict=True)
-            yield from ((*path, part, key) for key, value in pairs if type(value) is not tuple or value[0] != "left")
+            # A variable that refers to an object of the setup, such as ``self``, has no contents of its own.
+            empty = ("left", "old") if len(path) == 1 else ("left",)
+            yield from ((*path, part, key) for key, value in pairs if type(value) is not tuple or value[0] not in empty)
     yield from (path for path, node in saved["data"] if node[0] != "left")

@@ -70,6 +70,22 @@ class ByException(Counting):
         return next(self.cycle)
 
 
+class WithRestarts(Counting):
+    def forward(self):
+        if self.calls < 100:
+            if not hasattr(self, "words"):
+                self.words = ["a", "b"]
+                self.cycle = iter(self.words)
+            self.draw()
+
+    def draw(self):
+        try:
+            return next(self.cycle)
+        except StopIteration:
+            self.cycle = iter(self.words)
+            return next(self.cycle)
+
+
 class Reader:
     def __init__(self) -> None:
         self.size, self.numbers = 3, itertools.count()
@@ -110,6 +126,7 @@ def resumed(kind: type[Counting]) -> Counting:
         (ByNone, {"table", "stream"}),
         (ByFlagInHelper, {"is_ready", "stream"}),
         (ByException, {"words", "cycle"}),
+        (WithRestarts, {"words", "cycle"}),
         (WithNewObject, {"table"}),
         (ByCounter, {"calls", "stream"}),
     ],
