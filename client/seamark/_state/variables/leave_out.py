@@ -17,7 +17,7 @@ from seamark._worker.notices import some, tell_user
 REASON = f"left out by {LEAVE_OUT}"
 
 
-class LeftOut:
+class LeaveOutSetting:
     """The variables that the user has excluded. A name also covers the attributes and items below it.
 
     Attributes:
@@ -74,12 +74,12 @@ class LeftOut:
             )
 
 
-def left_out() -> LeftOut:
+def left_out() -> LeaveOutSetting:
     """Returns what the setting leaves out in this process."""
     return _parsed(os.environ.get(LEAVE_OUT, ""))
 
 
-_parsed = functools.cache(LeftOut)
+_parsed = functools.cache(LeaveOutSetting)
 
 
 def _is_within(name: str, outer: str) -> bool:
@@ -89,7 +89,7 @@ def _is_within(name: str, outer: str) -> bool:
 class _Removal:
     """Removes variables from one result of ``VariableWriter``, which stays unchanged."""
 
-    def __init__(self, left: LeftOut, saved: Mapping[str, Any]) -> None:
+    def __init__(self, left: LeaveOutSetting, saved: Mapping[str, Any]) -> None:
         self._left, self._saved, self._nodes = left, saved, list(saved["nodes"])
         self._removed: set[str] = set(saved.get("left_out", ()))
         self._entered: set[int] = set()
