@@ -26,6 +26,10 @@ ZERO_ON_GPU = 1e-6
 """The absolute tolerance on a GPU. A loss whose terms cancel, as in GRPO, consists of rounding errors."""
 BATCH, OPTIMIZER, RNG = "batch", "optimizer", "RNG state of "
 """The names of a record's digests, or their prefix."""
+UNSEEN_STATE = (
+    "The script may keep state in compiled code, in another process or in a file, or may not be deterministic"
+)
+GPU_KERNELS = "Nondeterministic GPU kernels can cause this too, above all if the script samples from its model"
 
 
 class Finding(NamedTuple):
@@ -124,8 +128,13 @@ def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, s
     else:
         outcome, text = NOT_CHECKED, f"not checked, because {shown.why_not}"
     sentences = [text, f"Not restored: {some(lost, ', ')}" if lost else ""]
-    if differing:
-        sentences += _causes(lost, possible, on_gpu=any(now.on_gpu for _, now in shown.pairs))
+    # Only a comparison can clear the suspects.
+    if possible and outcome in (DIFFERS, NOT_CHECKED):
+        sentences.append(f"Snapshots may not cover: {some(possible, ', ')}")
+    if differing and not lost and not possible:
+        sentences.append(UNSEEN_STATE)
+    if differing and any(now.on_gpu for _, now in shown.pairs):
+        sentences.append(GPU_KERNELS)
     before, again = (tuple(filter(None, (loss_of(pair[side]) for pair in shown.pairs))) for side in range(2))
     text = ". ".join(filter(None, sentences))
     return ResumeVerdict(resumed_from, outcome, text, source, compared, differs_at, rank, lost, possible, before, again)
@@ -143,15 +152,6 @@ def _agreement(pairs: Sequence[tuple[StepRecord, StepRecord]]) -> tuple[str, str
         return IDENTICAL, "identical"
     size = max(abs(loss) for both in losses for loss in both)
     return CLOSE, f"{same}, losses within {100 * max(distances) / size:.2g} %"
-
-
-def _causes(lost: Sequence[str], possible: Sequence[str], *, on_gpu: bool) -> Iterator[str]:
-    if possible:
-        yield f"Snapshots may not cover: {some(possible, ', ')}"
-    elif not lost:
-        yield "The script may keep state in compiled code, in another process or in a file, or may not be deterministic"
-    if on_gpu:
-        yield "Nondeterministic GPU kernels can cause this too, above all if the script samples from its model"
 
 
 def loss_of(record: StepRecord) -> StepLoss | None:

@@ -17,7 +17,7 @@ from seamark._state.random_numbers import get_random_numbers
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.traces import StepRecord
 from seamark._torch import gpu
-from seamark._torch.hooks import BackwardHook
+from seamark._torch.hooks import BackwardHook, loss_scale
 from seamark._torch.tensors import has_memory, local
 from seamark._worker.hook_errors import contained
 from seamark._worker.steps import timed
@@ -119,7 +119,7 @@ class Recorder:
 
     def _loss_scale(self) -> torch.Tensor | None:
         scalers = (thing for thing in self._state.whole.values() if isinstance(thing, torch.amp.GradScaler))
-        return next((scaler._get_scale_async() for scaler in scalers if scaler.is_enabled()), None)
+        return next((loss_scale(scaler) for scaler in scalers if scaler.is_enabled()), None)
 
     def _rates(self) -> tuple[float, ...]:
         rates = (group.get("lr") for _, found in self._state.state.optimizers() for group in found.param_groups)

@@ -108,9 +108,10 @@ def test_steps_without_a_loss_claim_no_more_than_was_compared():
     assert "same learning rates and RNG state, but they have no loss" in verdict(first, first).text
 
 
-def test_guesses_are_named_only_if_the_run_differs():
+def test_guesses_are_named_unless_the_repeated_steps_agree():
     first, suspects = first_pass(), {"lost": ("sampler.cursor",), "possible": ("cache",)}
     assert verdict(first, first, **suspects).text.endswith("identical. Not restored: sampler.cursor")
+    assert verdict(first, {}, **suspects).text.endswith("Snapshots may not cover: cache")
     assert verdict(first, with_errors(first, {107: 0.312}), **suspects).text == (
         "the resumed run differs from step 107 on: loss 2.412, before 2.1. Not restored: sampler.cursor. "
         "Snapshots may not cover: cache"
