@@ -84,11 +84,6 @@ def enable_step_hooks(optimizer: Any) -> None:
         optimizer._patch_step_function()
 
 
-def loss_scale(scaler: torch.amp.GradScaler) -> torch.Tensor | None:
-    """Returns a scaler's factor without waiting for the GPU, or None if it has scaled nothing yet."""
-    return scaler._get_scale_async()
-
-
 def mark_as_scheduled(optimizer: Any) -> None:
     """Recreates an LR scheduler's ``step`` wrapper on a restored optimizer. Without it, the scheduler warns."""
     own = weakref.ref(optimizer)

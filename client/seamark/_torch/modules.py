@@ -44,6 +44,11 @@ def has_reducer(thing: object) -> bool:
     return hasattr(thing, "reducer")
 
 
+def loss_scale(scaler: Any) -> Any:
+    """Returns a GradScaler's factor as a tensor, without waiting for the GPU; None if it has scaled nothing yet."""
+    return scaler._get_scale_async()
+
+
 def scaler_stages(scaler: object) -> Any:
     """A GradScaler's dict of how far each optimizer is in this step; None if the scaler is turned off."""
     return getattr(scaler, "_per_optimizer_states", None)

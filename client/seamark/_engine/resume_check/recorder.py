@@ -17,7 +17,8 @@ from seamark._state.random_numbers import get_random_numbers
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.traces import StepRecord
 from seamark._torch import gpu
-from seamark._torch.hooks import BackwardHook, loss_scale
+from seamark._torch.hooks import BackwardHook
+from seamark._torch.modules import loss_scale
 from seamark._torch.tensors import has_memory, local
 from seamark._worker.hook_errors import contained
 from seamark._worker.steps import timed
