@@ -26,9 +26,7 @@ ZERO_ON_GPU = 1e-6
 """The absolute tolerance on a GPU. A loss whose terms cancel, as in GRPO, consists of rounding errors."""
 BATCH, OPTIMIZER, RNG = "batch", "optimizer", "RNG state of "
 """The names of a record's digests, or their prefix."""
-UNSEEN_STATE = (
-    "The script may keep state in compiled code, another process or a file, or may not be deterministic"
-)
+UNSEEN_STATE = "The script may keep state in compiled code, another process or a file, or may not be deterministic"
 GPU_KERNELS = "Nondeterministic GPU kernels can cause this too, above all if the script samples from its model"
 
 
