@@ -15,7 +15,14 @@ from seamark._worker.host_memory import HostMemory
 from support.one_rank import end_job
 
 
-def compilations(device: str, compiled: str, memory: HostMemory, *, is_recorded: bool = False) -> int:
+def added_compilations(device: str, compiled: str, memory: HostMemory) -> int:
+    """Returns how many more frames the compiler looks at if steps are recorded."""
+    # The first run fills Python's caches, such as that of typing, whose frames the compiler would count too.
+    _, plain = (_compilations(device, compiled, memory) for _ in range(2))
+    return _compilations(device, compiled, memory, is_recorded=True) - plain
+
+
+def _compilations(device: str, compiled: str, memory: HostMemory, *, is_recorded: bool = False) -> int:
     """Returns how many frames the compiler has looked at. Recorded steps and others take turns."""
     torch._dynamo.reset()
     counters.clear()

@@ -10,7 +10,7 @@ from seamark._engine import pacing
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._storage import traces
 from support.one_rank import new_process
-from support.recorded_steps import compilations
+from support.recorded_steps import added_compilations
 
 pytestmark = pytest.mark.gpus(1)
 
@@ -52,4 +52,4 @@ def test_the_steps_after_a_snapshot_are_recorded_without_a_synchronization(memor
 
 @pytest.mark.parametrize("compiled", ["model", "step"])
 def test_recording_compiles_nothing_on_a_gpu(memory, compiled):
-    assert compilations("cuda", compiled, memory, is_recorded=True) == compilations("cuda", compiled, memory)
+    assert added_compilations("cuda", compiled, memory) == 0

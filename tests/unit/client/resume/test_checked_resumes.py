@@ -18,7 +18,7 @@ from seamark._engine.resume_check import check
 from seamark._storage import traces
 from seamark._worker import preemption
 from support.one_rank import Diary, end_job, new_process
-from support.recorded_steps import compilations
+from support.recorded_steps import added_compilations
 
 LIBC = ctypes.CDLL(None)
 
@@ -208,4 +208,4 @@ def test_the_loss_is_recorded_without_the_factor_of_a_grad_scaler(verdicts, memo
 
 @pytest.mark.parametrize("compiled", ["model", "step"])
 def test_recording_compiles_nothing(verdicts, memory, compiled):
-    assert compilations("cpu", compiled, memory, is_recorded=True) == compilations("cpu", compiled, memory)
+    assert added_compilations("cpu", compiled, memory) == 0
