@@ -46,7 +46,7 @@ def follow_advice(home: Path, terminal: str, env: dict[str, str]) -> str:
 def test_the_printed_command_resumes_without_the_likely_variable(tmp_path: Path, loop: str) -> None:
     terminal, env = failed_job(tmp_path, loop, "cache")
     assert TRAPPED in terminal
-    assert re.search(r"The likely cause is [\w.]+\.table_name \(", terminal), terminal
+    assert re.search(r"The likely cause is the saved value of [\w.]+\.table_name \(", terminal), terminal
     assert "2 with new processes" in terminal
     assert "to go on from there" not in terminal
     assert re.search(r"step 1[01]\b", follow_advice(tmp_path, terminal, env))

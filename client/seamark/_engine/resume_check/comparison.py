@@ -52,7 +52,7 @@ class Finding(NamedTuple):
 def compare(first: Mapping[int, StepRecord], again: Mapping[int, StepRecord], resumed_from: int) -> Finding:
     """Compares the records of the repeated steps. The earlier records in ``first`` show how much the loss varies."""
     pairs = [(first[step], again[step]) for step in sorted(first.keys() & again.keys()) if step >= resumed_from]
-    judged_until = math.inf
+    judged_until, undecided = math.inf, None
     for before, now in pairs:
         differences, size = list(_exact_differences(before, now)), 0.0
         for number, (old, new) in enumerate(zip(before.losses, now.losses, strict=False)):
@@ -62,10 +62,12 @@ def compare(first: Mapping[int, StepRecord], again: Mapping[int, StepRecord], re
                 if size >= JUMP:
                     differences.insert(0, f"loss {_both(new, old)}")
                     break
+        if differences and undecided is not None and size >= JUMP:
+            return Finding(pairs, undecided, f"by step {now.step}, {'; '.join(differences)}")
         if differences:
             return Finding(pairs, now.step, "; ".join(differences))
         if size and judged_until == math.inf:
-            judged_until = now.step + (0 if size < TINY else UNDECIDED_STEPS)
+            judged_until, undecided = (now.step, None) if size < TINY else (now.step + UNDECIDED_STEPS, now.step)
     return Finding(pairs)
 
 
@@ -123,6 +125,9 @@ def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, s
         steps = "1 repeated step" if compared == 1 else f"{compared} repeated steps"
         where = f" on {len(checked)} of {ranks} ranks" if len(checked) < ranks else ""
         text = f"checked {steps}{where}: {agreement}"
+        # A step is recorded before its update, which shows only in the next loss.
+        if all(now.step == resumed_from for each in checked.values() for _, now in each.pairs):
+            text += ", up to its update"
     else:
         outcome, text = NOT_CHECKED, f"not checked, because {shown.why_not}"
     sentences = [text, f"Not restored: {some(lost, ', ')}" if lost else ""]

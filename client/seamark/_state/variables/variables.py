@@ -253,6 +253,9 @@ class Variables:
             load_objects()
             return
         SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
+        # The run may fail again before its next snapshot, because a misspelled name has left nothing out.
+        leave_out.left_out().used.update(saved.get("left_out", ()))
+        leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
         GROWTH.named.update(saved.get("growing", ()))
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does

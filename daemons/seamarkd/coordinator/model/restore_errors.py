@@ -90,7 +90,7 @@ def why_no_restart(suspicion: Suspicion | None) -> str:
     if suspicion is None or not suspicion.first.is_earlier_end_known:
         return ""
     report = suspicion.first
-    cause = f". The likely cause is {', '.join(report.variables)}" if report.variables else ""
+    cause = f". The likely cause is the saved value of {', '.join(report.variables)}" if report.variables else ""
     return (
         f"the run has failed twice in this way since it was restored from step {report.first_step}, and never before, "
         f"so another restart would not help{cause}"

@@ -42,7 +42,7 @@ def test_equal_passes_are_identical():
         # Sampling can turn noise into a jump.
         ({101: 1e-6, 103: 0.5}, -1),
         # A lost momentum starts smaller than a jump, but larger than noise.
-        ({101: 0.001, 102: 0.003, 103: 0.01}, 103),
+        ({101: 0.001, 102: 0.003, 103: 0.01}, 101),
         ({101: 0.001, 115: 0.5}, -1),
         ({101: math.nan}, 101),
         ({101: math.inf}, 101),
@@ -145,3 +145,8 @@ def test_any_damage_to_a_stored_trace_is_found():
 def test_a_trace_keeps_a_bounded_number_of_records_after_each_possible_resume():
     kept = worth_keeping({step: StepRecord(step) for step in range(1000)}, {100, 500})
     assert list(kept) == [start + offset for start in (100, 500, 968) for offset in range(MOST_COMPARED)]
+
+
+def test_a_single_step_claims_nothing_about_its_update():
+    first = first_pass()
+    assert verdict(first, {RESUMED: first[RESUMED]}).text == "checked 1 repeated step: identical, up to its update"
