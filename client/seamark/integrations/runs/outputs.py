@@ -10,8 +10,7 @@ import tempfile
 import time
 import weakref
 from collections import Counter
-from collections.abc import Mapping
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from seamark._base import script_files
 from seamark._worker.notices import some, tell_user
@@ -21,6 +20,9 @@ from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.logs import Logs
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
+
+if TYPE_CHECKING:
+    from seamark._state.schema import Metadata
 
 MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
 """The limits on recorded paths.
@@ -119,11 +121,25 @@ class Outputs:
                 f"{some(rewritten, ', ')}"
             )
 
-    def resume(self, sizes: Mapping[str, int], snapshot_at: float = 0.0) -> None:
-        """Ends the replay, and truncates the logs to ``sizes``, the saved ``Metadata.logs``.
+    def before_script(self) -> None:
+        """Protects the earlier outputs that the hooks can't protect. Call it before the script runs again."""
 
-        Call it when the latest training loop is restored.
-        """
+    def at_snapshot(self) -> Metadata:
+        """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
+        sizes = self.logs.sizes()
+        self.seals.renew()
+        return {"logs": sizes}
+
+    def undo(self) -> None:
+        """Takes back what this attempt's setup code has done to the files, which belong to another run."""
+        self.logs.undo()
+
+    def finish(self, *, is_last_rank: bool) -> None:
+        """Settles the files of a finished run. Each rank calls it, and the last one once more."""
+
+    def resume(self, saved: Metadata, step: int) -> None:
+        """Ends the replay, and takes the files back to the snapshot. Call it when the latest loop is restored."""
+        sizes, snapshot_at = saved.get("logs", {}), saved.get("taken_at", 0.0)
         own = (path for path in self._existing if self.journal.first[path].rank == self._record.rank)
         # Another rank may have resumed sooner, and removed its own files.
         if lost := [path for path in own if not os.path.lexists(path) and path not in self._removed]:

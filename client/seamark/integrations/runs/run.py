@@ -148,6 +148,7 @@ class ScriptRun:
         self.outputs.is_on = number > 0
         if self.saved and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
+        self.outputs.before_script()
 
     def _check_outputs(self, last_event: float) -> None:
         """Raises RestartAbort if another job has overwritten this run's outputs."""
@@ -340,6 +341,7 @@ class ScriptRun:
         if not self.trainings:
             self.remove_links(links)
             return
+        self.outputs.finish(is_last_rank=False)
         self._cancel_save()
         self.record.wait_for_uploads()
         self.record.add(Note(FINISHED, links), uploads=False)
@@ -353,6 +355,7 @@ class ScriptRun:
             if time.monotonic() > end:
                 break
             time.sleep(0.05)
+        self.outputs.finish(is_last_rank=True)
         earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
         self.remove_links([*earlier, *(path for note in finished for path in note.value)])
         states = [self.record.absolute(each.directory) for each in self.trainings]

@@ -53,11 +53,10 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
 
 
 def packed_files() -> PackedState:
-    """Returns the snapshot entries for the script's files: the log sizes and the current time."""
-    sizes = RUN.outputs.logs.sizes()
-    RUN.outputs.seals.renew()
+    """Returns the snapshot entries for the script's files: what a resume needs to continue them, and the time."""
+    files = RUN.outputs.at_snapshot()
     RUN.record.catch_up()
-    return entries(logs=sizes, taken_at=time.time())
+    return entries(**files) | entries(taken_at=time.time())
 
 
 class RecordedTraining(LoopRecord):
@@ -162,7 +161,7 @@ class RecordedTraining(LoopRecord):
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
         verdict: RunVerdict = gather(judge(saved, now) if saved else RunVerdict(False, ""))[0]
         if verdict.is_other_run and not os.environ.get(SAME_RUN):
-            RUN.outputs.logs.undo()
+            RUN.outputs.undo()
             RUN.remove_links(RUN.outputs.links)
             raise RestartAbort(
                 f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
@@ -228,7 +227,7 @@ class RecordedTraining(LoopRecord):
             RUN.outputs.repeat_steps()
             return
         if saved is not None:
-            RUN.outputs.resume(saved.get("logs", {}), saved.get("taken_at", 0.0))
+            RUN.outputs.resume(saved, step)
         else:
             RUN.outputs.start_over()
         if self._leads_host:
