@@ -78,6 +78,14 @@ STOP_IF_DIFFERENT = "SEAMARK_STOP_IF_DIFFERENT"
 """Set by ``seamark run --stop-if-different``."""
 DRILL = "SEAMARK_DRILL"
 """Set by ``seamark run --drill``, and by the coordinator for each start of the workers, to a `DrillStage`."""
+COPY_OUTPUTS = "SEAMARK_COPY_OUTPUTS"
+KEEP_FINISHED = "SEAMARK_KEEP_FINISHED"
+"""User settings, 0 or 1, which ``seamark run --copy-outputs`` and ``--keep-finished`` set too."""
+INCLUDE_OUTPUTS = "SEAMARK_INCLUDE_OUTPUTS"
+EXCLUDE_OUTPUTS = "SEAMARK_EXCLUDE_OUTPUTS"
+"""User settings: paths and patterns, separated by colons. ``--include-output`` and ``--exclude-output`` add to them."""
+JOB_FILES = "SEAMARK_JOB_FILES"
+"""Set by ``seamark run`` to the directories of its own logs and records, which are no outputs of the run."""
 SAME_RUN = "SEAMARK_SAME_RUN"
 """The user sets it to resume a state whose fingerprint differs."""
 CHOSEN_THREADS = "SEAMARK_CHOSEN_THREADS"
@@ -133,6 +141,18 @@ STORE_OFFSET = 2
 """The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
 STORE = "SEAMARK_STORE"
 """``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
+
+
+def switch_in(environ: Mapping[str, str], name: str) -> bool | None:
+    """Returns whether the variable ``name`` is 1, or None if it is not set. Raises a ValueError if it is invalid."""
+    if (text := environ.get(name, "").strip()) not in ("", "0", "1"):
+        raise ValueError(f"{name}={text} is not a switch: set it to 0 or 1")
+    return text == "1" if text else None
+
+
+def listed_in(environ: Mapping[str, str], name: str) -> list[str]:
+    """Returns the texts that colons separate in the variable ``name``."""
+    return [*filter(None, environ.get(name, "").split(os.pathsep))]
 
 
 def timeout_setting(environ: Mapping[str, str], name: str) -> float | None:

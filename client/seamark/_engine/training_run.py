@@ -42,7 +42,8 @@ from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, wri
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import has_saved_state
 from seamark._storage.interface import Found as Found
-from seamark._storage.interface import Storage
+from seamark._storage.interface import OutputSender, Storage
+from seamark._storage.last_save_outputs import order_outputs
 from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
@@ -228,6 +229,16 @@ class TrainingRun:
         self._disk = disk = DiskStorage(self._directory, self.call, shards, memory) if self._directory else None
         self._memory = MemoryStorage(memory, self.call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
+
+    def send_outputs_with(self, sender: OutputSender, module: str, order: bytes) -> None:
+        """Has the script's files stored with each checkpoint. Call it after `restore`.
+
+        For an emergency checkpoint, the function ``send_last`` of ``module`` is called with ``order``.
+        """
+        if self._disk:
+            self._disk.outputs = sender
+            if sender.leads and self.training.memory:
+                order_outputs(self.training.memory, module, order)
 
     @property
     def continues_earlier_run(self) -> bool:
@@ -447,6 +458,10 @@ class TrainingRun:
             error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
+        if self._disk and not error:
+            # The state has gone first, because the machine may vanish at any moment.
+            with self.call.saving():
+                self._disk.send_outputs(self.step)
         self._exit_at_sigterm(self.step, self._outcome(error), self._begin_probe() if has_next_step else None)
 
     def _begin_probe(self) -> SigtermProbe | None:
@@ -497,6 +512,9 @@ class TrainingRun:
         is_due = vote.disk_is_due and not self.snapshots.holds
         if is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
             self.check(state)
+            if self._disk:
+                with self.call.saving():
+                    self._disk.send_outputs(self.step)
             self._save_now(state.for_snapshot)
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
         self.snapshots.take(self.step, None if is_hidden else state, self._unread)

@@ -43,6 +43,22 @@ class Found(NamedTuple):
         return self._replace(state=saved | small) if small else self
 
 
+class OutputSender(Protocol):
+    """Stores the script's files with the checkpoints.
+
+    Attributes:
+        leads: whether this rank sends the files of its host.
+    """
+
+    leads: bool
+
+    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> None:
+        """Sends the files for the checkpoint of ``step``, and reports a failure. ``hurries`` is set at SIGTERM."""
+
+    def meet(self, checkpoint: str, is_cancelled: Callable[[], bool], *, waits: bool) -> None:
+        """Reports that `send` has returned. With ``waits``, it returns when that is so on all hosts."""
+
+
 class Storage(Protocol):
     """A backend that stores one run's states. Each attempt creates its own, and all methods are collective."""
 

@@ -26,6 +26,7 @@ from seamark._base.environment import save_timeout
 from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
 from seamark._storage.disk.snapshot_places import InFolder, InStore
+from seamark._storage.last_save_outputs import send_outputs
 from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, UPLOADER, SaveOrder
@@ -68,6 +69,11 @@ class LastSave:
                 report_save(self._reported, self._step, self.error)
             return False
         return True
+
+    @property
+    def saved_step(self) -> int:
+        """The newest step that is known to be complete in the directory."""
+        return self._saved
 
     def outcome(self) -> str:
         """Returns a message saying what was saved, for a job that has no coordinator to report it."""
@@ -160,13 +166,16 @@ class LastSave:
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
     """Writes an emergency checkpoint for each run of the job, latest first. Returns True if there was no error."""
-    has_no_error = True
+    has_no_error, saved = True, list[tuple[HostMemory, int]]()
     for training in reversed(memory.groups_with(SAVE_ORDER)):
         if order := SaveOrder.read(training):
             save = LastSave(training, order)
             has_no_error &= save.run(ranks_have_ended=ranks_have_ended)
             if prints and order.finished:
                 print_line(save.outcome())
+            saved += [(training, save.saved_step)] * bool(save.saved_step and not save.error)
+    if saved and ranks_have_ended:
+        send_outputs(memory, *saved[0])
     return has_no_error
 
 

@@ -25,7 +25,7 @@ from seamark._storage.disk.giving_way import write_within_room
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.disk.state_directory import StateDirectory
-from seamark._storage.interface import Found, Storage, Template
+from seamark._storage.interface import Found, OutputSender, Storage, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
 from seamark._storage.save_order import SaveNotes
@@ -65,6 +65,7 @@ class DiskStorage(Storage):
         has_left_out: whether `read` skipped an incomplete checkpoint.
         wanted_step: if set, `read` rolls back to this step.
         has_gone_back: whether `read` has rolled back and `confirm_rollback` is still pending.
+        outputs: if set, the script's files are stored with each checkpoint.
     """
 
     def __init__(
@@ -90,6 +91,9 @@ class DiskStorage(Storage):
         self.kept, self.has_left_out, self.last_seconds = directory.kept, False, 0.0
         self.wanted_step: int | None = None
         self.has_gone_back = False
+        self.outputs: OutputSender | None = None
+        self._attempt = ""
+        """The id that all ranks have for the most recent checkpoint."""
         # The time is in the host's memory, so that a job with frequent faults saves too.
         self._clock = memory.area("last save") if memory and self._rank == 0 else None
         self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
@@ -198,9 +202,25 @@ class DiskStorage(Storage):
             # Until then the script may change its working directory, or remove its output.
             self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
             directory.add(())
-            _postponed[os.getpid()] = lambda: (
-                self._write(step, part, snapshot) if directory.has_manifests or os.path.exists(directory.path) else None
-            )
+
+        def write() -> None:
+            self.send_outputs(step)
+            if part and (self._directory.has_manifests or os.path.exists(self._directory.path)):
+                self._write(step, part, snapshot)
+
+        if part or self.outputs:
+            _postponed[os.getpid()] = write
+
+    def send_outputs(self, step: int) -> None:
+        """Sends this host's outputs for a checkpoint that is written synchronously.
+
+        After SIGTERM, that may take half of the save timeout. The emergency checkpoint writer then sends the rest.
+        """
+        if self.outputs:
+            self._writer.result()
+            end = time.monotonic() + StateSettings.read().save_timeout / 2
+            with writing():
+                self.outputs.send(step, lambda: has_sigterm() and time.monotonic() > end, hurries=has_sigterm())
 
     # --- in the background ---------------------------------------------------------------------------------
 
@@ -209,9 +229,21 @@ class DiskStorage(Storage):
 
         No other write may be in progress. The ranks communicate in ``group``.
         """
-        if part := self._own_part(snapshot.fingerprints(), snapshot.select, group):
+        part, outputs = self._own_part(snapshot.fingerprints(), snapshot.select, group), self.outputs
+        streaming = self._directory.streaming
+
+        def write() -> None:
+            # The outputs go first, so that a checkpoint that exists has them.
+            if outputs:
+                with writing():
+                    outputs.send(step, lambda: streaming.is_cancelled)
+                outputs.meet(self._attempt, lambda: streaming.is_cancelled, waits=part is not None)
+            if part:
+                self._write(step, part, snapshot)
+
+        if part or (outputs and outputs.leads):
             self._unreported = step
-            self._writer.start(lambda: self._write(step, part, snapshot))
+            self._writer.start(write)
 
     def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
         """Starts a background checkpoint of a state whose parts are already known.
@@ -265,7 +297,7 @@ class DiskStorage(Storage):
     ) -> Callable[[], PackedState] | None:
         """Compares the states of all ranks. Returns a function that builds the part this rank must write, or None."""
         objects, attempts = zip(*gather((fingerprints, secrets.token_hex(8)), group), strict=True)
-        layout = layout_of(self._shards, objects)
+        layout, self._attempt = layout_of(self._shards, objects), attempts[0]
         small = gather(copied(select(layout.by_rank & fingerprints.keys())), group)
         if not self._divide(layout.parts, group):
             return None

@@ -72,7 +72,7 @@ class Cursor:
         self._lifecycle = lifecycle
         around = self._levels[: self._levels.index(self.outermost)]
         built = {f"the iteration of '{each.site.name}'": str(max(each.counted, each.items.taken)) for each in around}
-        lifecycle.open(record := RecordedTraining(self.outermost.key), "the loop")
+        lifecycle.open(record := RecordedTraining(self.outermost.key, since=self.start.at), "the loop")
 
         def check(saved: Metadata, step: int) -> None:
             if not saved.get("levels"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection
 from typing import Any
 
@@ -30,6 +31,7 @@ class Start:
     """The script's models, optimizers and variables at the start of a loop.
 
     Attributes:
+        at: when the script has entered the loop.
         objects: the models, optimizers and gradient scalers, by their names in the script.
         built: the value for ``RunFingerprint.built``.
         frozen: samples of the frozen weights, only for the script's first training loop. A later loop may freeze
@@ -37,7 +39,7 @@ class Start:
     """
 
     def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
-        self.scopes = Scopes()
+        self.at, self.scopes = time.time(), Scopes()
         self.baseline = Baseline(self.scopes, deepspeed.loader_parts(), deepspeed.internals())
         self._earlier = set(map(id, optimizers))
         models = self._models()

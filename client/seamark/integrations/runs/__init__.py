@@ -15,6 +15,7 @@ versions      detects other writers, and preserves the files that repeated code 
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs
 fingerprint   decides whether a saved state belongs to this run
 run           manages this process's run, from the start of the script to its exit
+travel        copies the outputs to the checkpoint directory, and restores them on another machine
 trainings     the collective operations at the start of a training loop
 leaks         leaves out a growing variable that kills each process which restores it
 time_stamps   restores the original values of variables that hold a timestamp taken during setup

@@ -26,6 +26,7 @@ from seamark.integrations.runs import stored_records
 from seamark.integrations.runs.fingerprint import Sources
 from seamark.integrations.runs.names import DIRECTORY, checksum
 from seamark.integrations.runs.record import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
+from seamark.integrations.runs.travel.lists import OUTPUTS
 
 LOCK = "lock"
 MOST_NEIGHBOURS = 50
@@ -141,7 +142,7 @@ def remove(path: str) -> None:
         os.close(_locks.pop(path))
     if os.path.basename(path).startswith(DIRECTORY) and (store := store_at(path)):
         # The states go first, for the same reason.
-        for folder in (*(name for name in store.listing().folders if name != CHUNKS), ""):
+        for folder in (*(name for name in store.listing().folders if name not in (CHUNKS, OUTPUTS)), ""):
             store.delete_folder(folder)
         stored_records.forget(path)
     elif os.path.basename(path).startswith(DIRECTORY):
@@ -170,13 +171,23 @@ def exists(path: str) -> bool:
     return any(any_store(path).listing()) if is_url(path) else os.path.isdir(path)
 
 
+def saved_steps(path: str) -> set[int]:
+    """The steps that have a checkpoint in one training's directory. Raises an OSError if a store fails."""
+    if store := store_at(path):
+        return {save[0].step for save in saves.grouped(Archive(store).published()) if saves.has_all_parts(save)}
+    markers = (file.stem for pattern in ("step_*.done", "shard-*/step_*.done") for file in Path(path).glob(pattern))
+    snapshots = (file.parent.name for file in Path(path).glob("snapshot_*/rank-*") if file.suffix != ".tmp")
+    return {int(step) for name in (*markers, *snapshots) if (step := name.split("_")[1]).isdecimal()}
+
+
 def saved_at(path: str) -> float:
     """When the newest state in a directory was saved; 0 if it has none. Raises an OSError if a store fails."""
     if store := store_at(path):
         found = store.listing()
         published = Archive(store).published(found.objects)
         times = [published[save[0]] for save in saves.grouped(published) if saves.has_all_parts(save)]
-        return max([0.0, *times, *(saved_at(f"{path}/{name}") for name in found.folders if name != CHUNKS)])
+        inner = (saved_at(f"{path}/{name}") for name in found.folders if name not in (CHUNKS, OUTPUTS))
+        return max([0.0, *times, *inner])
     with contextlib.suppress(OSError):
         # A failed save may leave a marker without its checkpoint, or a folder without a finished file.
         markers = [file for file in Path(path).rglob("step_*.done") if file.with_suffix(".pt").exists()]

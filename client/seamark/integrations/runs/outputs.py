@@ -10,6 +10,7 @@ import tempfile
 import time
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any
 
 from seamark._base import script_files
@@ -68,6 +69,8 @@ class Outputs:
         self.hidden_names, self.own_names = set[str](), set(map(os.path.basename, journal.first))
         self.links: dict[str, str] = {}
         self.own_checkpoints: list[str] = []
+        self.before_write: Callable[[str], object] = bool
+        """Is told each path that the script is about to make or write."""
         self._hidden, self._made_again, self._written = set[str](), set[str](), dict[str, int]()
         self._removed, self._noted = set[str](), set[object]()
         self._counts = Counter[object]((each.kind, each.stage.is_training) for each in journal.first.values())
@@ -287,6 +290,7 @@ class Outputs:
 
     def make_again(self, path: str) -> bool:
         """Unhides an output and its parents. Returns whether only an earlier attempt has created it so far."""
+        self.before_write(path)
         first, is_known = self.journal.first.get(path), path in self._made_again
         for each in (path, *ancestors(path)) if self.journal.first else ():
             if each in self.journal.first:

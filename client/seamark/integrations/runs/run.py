@@ -36,6 +36,7 @@ from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
 from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.stored_records import has_peers
+from seamark.integrations.runs.travel.of_run import TRAVELS, Travel
 
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
@@ -57,6 +58,7 @@ class ScriptRun:
         has_state: whether a snapshot or checkpoint is expected to exist.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
+        travel: restores and sends the outputs; None in a process that is no rank.
         is_refused: whether the job was aborted before its script ran.
     """
 
@@ -74,6 +76,7 @@ class ScriptRun:
         self._argv: Sequence[str] = ()
         self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
         self._store: Any = None
+        self.travel: Travel | None = None
 
     # --- the start -----------------------------------------------------------------------------------------
 
@@ -128,7 +131,8 @@ class ScriptRun:
         name, old_name = (path + ending for path in self._paths)
         old_name += "-1" * os.path.isdir(f"{old_name}-1")
         memory, program = launched.job_memory() if number else None, launched.program_of(self._argv)
-        self.record = record = RunRecord(self.record.roots, program, memory, f"{launched.RECORD}{number} {ending}")
+        area = f"{launched.RECORD}{number} {ending}"
+        self.record = record = RunRecord(self.record.roots, program, memory, area)
         in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
         discards = FROM_SCRATCH in os.environ and not in_memory
         found = directory.find(name, old_name, record, self.sources, discards=discards) if number else ""
@@ -144,11 +148,25 @@ class ScriptRun:
             raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
         self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
+        self.travel = Travel(record, area, number) if number and os.environ.get(CHECKPOINT_DIR) else None
+        if self.travel and any(note.name == TRAVELS for note in only(Note, earlier)):
+            states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
+            self.travel.restore(self.directory, [states[each] for each in sorted(states)], self._argv)
         self._prepare_replay(earlier, is_in_memory=bool(in_memory))
         self.outputs.is_on = number > 0
+        if self.travel:
+            self.outputs.before_write = self._restore_directory
         if self.saved and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         self.outputs.before_script()
+
+    def _restore_directory(self, path: str) -> None:
+        assert self.travel is not None
+        try:
+            self.travel.before_write(path)
+        except StoreError as error:
+            abort_job(str(error))
+            raise RestartAbort(str(error)) from None
 
     def _check_outputs(self, last_event: float) -> None:
         """Raises RestartAbort if another job has overwritten this run's outputs."""
@@ -169,7 +187,9 @@ class ScriptRun:
             tell_user(text)
         journal = self.outputs.journal
         written = [path for path in first if journal.is_changed_after(path, 0) and first[path].rank == 0]
-        if written and self.has_state and not launched.own_rank() and not any(map(os.path.lexists, written)):
+        is_told_later = self.travel is not None and self.travel.has_arrived
+        is_lost = written and self.has_state and not is_told_later and not any(map(os.path.lexists, written))
+        if is_lost and not launched.own_rank():
             tell_user(
                 "the run resumes without the files that its script has written on an earlier machine: "
                 f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, write them to persistent storage"
@@ -332,6 +352,8 @@ class ScriptRun:
         if is_job_interrupted():
             return
         self._keeps_state, self.outputs.is_on = True, False
+        if self.travel:
+            self.travel.has_ended = True
         # The shell script that has chosen a name may go on to use it.
         named = {os.path.abspath(word.rpartition("=")[2]) for word in self._argv[1:]}
         named |= {parent for path in named for parent in ancestors(path)}

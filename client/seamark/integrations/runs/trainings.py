@@ -14,7 +14,7 @@ from torch import nn
 from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, SAME_RUN, TRAINER_DIR
 from seamark._base.exceptions import RestartAbort
-from seamark._engine.training_run import TrainingRun
+from seamark._engine.training_run import TrainingRun, explained
 from seamark._resume.lifecycle import LoopRecord
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
@@ -27,6 +27,8 @@ from seamark.integrations.runs.leaks import escape_leak
 from seamark.integrations.runs.outputs import RESUMED
 from seamark.integrations.runs.record import DamagedRecord, Note, RunRecord, Stage, TrainingStarted, only, read_events
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
+from seamark.integrations.runs.travel.dispatch import dispatch_outputs
+from seamark.integrations.runs.travel.of_run import TRAVELS
 
 SAMPLED_WEIGHTS = 4
 FAILED = 1
@@ -65,6 +67,7 @@ class RecordedTraining(LoopRecord):
     Args:
         loop: as in `TrainingStarted`; None for a trainer.
         output, name: a trainer's output directory, and the name of its state's directory in that.
+        since: when the script has entered the loop, if that was earlier.
 
     Attributes:
         directory: where the state is saved. Rank 0's value is used.
@@ -73,8 +76,15 @@ class RecordedTraining(LoopRecord):
     """
 
     def __init__(
-        self, loop: tuple[str, int] | None, output: str = "", name: str = "", *, is_first: bool = False
+        self,
+        loop: tuple[str, int] | None,
+        output: str = "",
+        name: str = "",
+        *,
+        is_first: bool = False,
+        since: float = 0.0,
     ) -> None:
+        self._output, self._since = output, since or time.time()
         self._record = record = RUN.record if RUN.pid else RunRecord({".": os.getcwd()})
         RUN.agree()
         RUN.outputs.stop_hiding()
@@ -127,11 +137,6 @@ class RecordedTraining(LoopRecord):
         self.notes = dict(notes)
         if self._leads_host and self._saved is None:
             self._record.add(self._event)
-        if urls.is_url(self.directory) and self._saved is None and own_rank() == 0:
-            tell_user(
-                "the training state is saved to the bucket. Files that the script writes to this machine are lost if "
-                "the machine is lost"
-            )
 
     @property
     def is_last_saved(self) -> bool:
@@ -176,8 +181,23 @@ class RecordedTraining(LoopRecord):
             self._record.add(self._event)
         if RUN.notes.get(UNPROTECTED):
             RUN.note(UNPROTECTED, value=False)
+        self._let_outputs_travel(run)
         if not has_state:
             self.resume(None, 0)
+
+    def _let_outputs_travel(self, run: TrainingRun) -> None:
+        if travel := RUN.travel:
+            with explained():
+                found = travel.begin_training(RUN.directory, self._output, self._since)
+            states = {each.number: self._record.absolute(each.directory) for each in RUN.trainings}
+            if dispatch_outputs(travel, run, self._record.host, found, [states[each] for each in sorted(states)]):
+                RUN.note(TRAVELS)
+                return
+        if urls.is_url(self.directory) and self._saved is None and own_rank() == 0:
+            tell_user(
+                "the training state is saved to the bucket. Files that the script writes to this machine are lost if "
+                "the machine is lost"
+            )
 
     def _restart_for_own_checkpoint(self) -> None:
         """Ends this attempt if the script's own checkpoint was hidden in favour of a state that can't be restored.
@@ -227,6 +247,8 @@ class RecordedTraining(LoopRecord):
             RUN.outputs.repeat_steps()
             return
         if saved is not None:
+            if RUN.travel:
+                RUN.travel.resume((self._event.number, step), saved.get("logs", {}), RUN.outputs.journal)
             RUN.outputs.resume(saved, step)
         else:
             RUN.outputs.start_over()

@@ -37,6 +37,7 @@ from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
+from seamarkd.cli.run.kept_files import output_variables
 from seamarkd.cli.run.launchers import PROGRAM, is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.options import run_options
@@ -95,6 +96,9 @@ def run(
     resume: bool | None,
     copies: Path | None,
     checkpoint_dir: str | None,
+    copy_outputs: bool | None,
+    included_outputs: tuple[str, ...],
+    excluded_outputs: tuple[str, ...],
     resume_step: int | None,
     log_dir: Path | None,
     env: tuple[str, ...],
@@ -248,6 +252,10 @@ def run(
         raise click.UsageError("--resume-step and --from-scratch contradict each other: remove one of them")
     if resume_step:
         variables[RESUME_STEP] = str(resume_step)
+    own_files = [home.parent, *filter(None, [log_dir])]
+    variables |= output_variables(
+        variables, checkpoint_dir, copy_outputs, included_outputs, excluded_outputs, own_files
+    )
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
     if separate:

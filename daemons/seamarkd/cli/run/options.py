@@ -154,6 +154,29 @@ _OPTIONS = (
         "(docs/train/buckets.md). The script gets it as SEAMARK_CHECKPOINT_DIR.",
     ),
     click.option(
+        "--copy-outputs/--no-copy-outputs",
+        default=None,
+        help="With --auto-resume and --checkpoint-dir: store the files that the run writes with each checkpoint, and "
+        "restore them on a new machine (docs/train/outputs.md). Default: with a bucket, and for files on a local disk "
+        "other than that of the checkpoints.",
+    ),
+    click.option(
+        "--include-output",
+        "included_outputs",
+        multiple=True,
+        metavar="PATH",
+        help="Copy all that is in this directory too, whoever has written it. A file can be named if it is in the "
+        "working or output directory. Can be repeated.",
+    ),
+    click.option(
+        "--exclude-output",
+        "excluded_outputs",
+        multiple=True,
+        metavar="PATTERN",
+        help="Don't copy the files and directories whose name or path matches, such as '*.mp4' or out/cache. Can be "
+        "repeated.",
+    ),
+    click.option(
         "--resume-step",
         type=click.IntRange(min=1),
         metavar="N",

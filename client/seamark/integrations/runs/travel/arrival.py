@@ -1,0 +1,268 @@
+"""Restores a run's outputs on a host before the script needs them, and names those that the host lacks.
+
+A host restores the lists of the host that had its index. If the job has fewer hosts than before, they share the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+
+from seamark._objects.chunks import DamagedObject
+from seamark._worker.notices import print_line, some, tell_user
+from seamark.checkpointing.saving import writing
+from seamark.integrations.runs import directory
+from seamark.integrations.runs.travel import disks, lists, selection
+from seamark.integrations.runs.travel.ledger import CLOCK_TICK, Holdings, Ledger, Restored
+from seamark.integrations.runs.travel.lists import ListName, Moment, OutputEntry, OutputList, Shelf, Visit
+from seamark.integrations.runs.travel.selection import is_below
+from seamark.integrations.runs.travel.sending import newest_moment, signature
+from seamark.integrations.runs.travel.unpacking import Claim, Unpacker
+
+CLOCK_SLACK = 2.0
+"""How many seconds the time that a store gives an object may be too early."""
+LINE_EVERY = 10.0
+
+
+def claim_of(visits: Sequence[Visit], root: str, disk: str, status: os.stat_result) -> Claim:
+    """Judges a file that differs from its entry. It is the run's if it has changed while a job ran on this disk."""
+    ends = [*(visit.began for visit in visits[1:]), math.inf]
+    for visit, end in zip(visits, ends, strict=False):
+        if visit.disks.get(root) == disk and visit.began - CLOCK_TICK <= status.st_ctime < end:
+            return "newer" if end == math.inf else "older"
+    return "foreign"
+
+
+def own_place(environ: Mapping[str, str]) -> tuple[int, int]:
+    """Returns the index of this host, and the number of the job's hosts."""
+    with contextlib.suppress(ValueError):
+        host, hosts = int(environ.get("GROUP_RANK", 0)), int(environ.get("GROUP_WORLD_SIZE", environ.get("NNODES", 1)))
+        return host, max(hosts, host + 1)
+    return 0, 1
+
+
+class Arrival:
+    """Restores the outputs of the run in ``directory``, for a script that has started in ``working``.
+
+    A list may name any directory. So one outside of ``working`` is restored only when the user or the script names it.
+
+    Args:
+        included: the real paths that the user has added to the outputs.
+    """
+
+    def __init__(self, ledger: Ledger, directory: str, working: str, included: Collection[str] = ()) -> None:
+        self._ledger, self._directory, self._working, self._included = ledger, directory, working, included
+        self._restored, self._held = Restored(), Holdings(directory)
+        self._bytes, self._printed_at = 0, time.monotonic()
+
+    # --- restoring -----------------------------------------------------------------------------------------
+
+    def restore(self, states: Sequence[str], named: Collection[str]) -> None:
+        """Restores the outputs, unless another process of this host has. Raises an OSError if a store or a disk fails.
+
+        Args:
+            states: the state directory of each training loop.
+            named: the real paths on the script's command line.
+        """
+        host, hosts = place = own_place(os.environ)
+        with writing(), self._ledger.locked():
+            self._restored = self._ledger.restored()
+            if self._restored.place == place:
+                return
+            self._restored, self._held = Restored(place), self._ledger.holdings(self._directory)
+            moment, saved_at = newest_moment(states), max(map(directory.saved_at, states))
+            chosen = lists.lists_for(self._directory, moment) if moment else {host: None}
+            named = [path for path in named if selection.may_hold_outputs(path, self._working)]
+            for other, name in chosen.items():
+                if other % hosts == host:
+                    shelf = Shelf(self._directory, other)
+                    self._restore_list(shelf, name, named, moment, saved_at)
+            if self._restored.moments == [moment] and not self._restored.missing and not self._held.unsent:
+                self._held.sent = moment
+            self._keep()
+
+    def begin_without_outputs(self) -> None:
+        """Notes that the run has no outputs that this host lacks, so that a restart restores nothing."""
+        with contextlib.suppress(OSError):
+            if self._ledger.restored().place is None:
+                with self._ledger.locked():
+                    self._ledger.keep(Restored(own_place(os.environ)))
+
+    def before_write(self, path: str) -> None:
+        """Restores the directory ``path``, or the one that holds it, if that has waited for the script to name it."""
+        waiting = self._restored.waiting
+        for root in [each for each in (path, os.path.dirname(path)) if each in waiting] if waiting else ():
+            with writing(), self._ledger.locked():
+                self._restored, self._held = self._ledger.restored(), self._ledger.holdings(self._directory)
+                if (host := self._restored.waiting.pop(root, None)) is not None:
+                    inside = {each: self._held.absent.pop(each) for each in _inside(self._held.absent, root)}
+                    self._held.absent_roots.remove(root)
+                    self._unpack(Shelf(self._directory, host), root, inside, self._held.visits)
+                    self._keep()
+
+    def _restore_list(
+        self, shelf: Shelf, name: ListName | None, named: Collection[str], moment: Moment | None, saved_at: float
+    ) -> None:
+        held, restored = self._held, self._restored
+        try:
+            outputs = shelf.read(name) if name else None
+        except DamagedObject as error:
+            tell_user(f"{error}, and is not used")
+            outputs = None
+        if name is None or outputs is None:
+            restored.moments.append(None)
+            return
+        held.visits, has_all = held.visits or outputs.visits, True
+        for root in outputs.roots:
+            inside, real = {path: outputs.entries[path] for path in _inside(outputs.entries, root)}, self._real(root)
+            is_outside = not f"{root}/".startswith("./")
+            is_fit = root == real and (self._is_included(real) or selection.may_hold_outputs(real, self._working))
+            if not (is_fit if is_outside else is_below(real, self._working)):
+                restored.missing += inside
+                continue
+            if is_left := self._has_left_files(outputs, root, inside):
+                held.unsent += _inside(outputs.missing, root)
+                held.periods.append((outputs.at - CLOCK_TICK, saved_at + CLOCK_SLACK))
+            else:
+                restored.missing += _inside(outputs.missing, root)
+                restored.roots.append(real)
+            has_all &= is_left
+            is_named = not is_outside or self._is_included(real) or any(is_below(real, each) for each in named)
+            if is_left and (name.moment != moment or not is_named):
+                # The script may have removed some of these before its last checkpoint.
+                held.unsent += inside
+                held.roots.append(root)
+            elif is_named:
+                self._unpack(shelf, root, inside, outputs.visits)
+            elif inside and root not in restored.waiting:
+                held.absent |= inside
+                held.absent_roots.append(root)
+                restored.waiting[root] = shelf.host
+        restored.moments += [name.moment] * (not has_all or name.moment == moment)
+
+    def _has_left_files(self, outputs: OutputList, root: str, inside: Mapping[str, OutputEntry]) -> bool:
+        """Whether the job that has written the list had this very directory, and its files are still there."""
+        disk = disks.disk_of(self._real(root))
+        if not outputs.visits or outputs.visits[-1].disks.get(root) != disk.identity:
+            return False
+        # Machines that are made from one image can have equal identities.
+        if files := [path for path, entry in inside.items() if entry.kind == "file"]:
+            return any(
+                os.path.lexists(real) and claim_of(outputs.visits, root, disk.identity, os.lstat(real)) != "foreign"
+                for real in map(self._real, files)
+            )
+        return disk.is_shared or outputs.boot == disks.boot_id()
+
+    def _unpack(self, shelf: Shelf, root: str, inside: Mapping[str, OutputEntry], visits: Sequence[Visit]) -> None:
+        held, restored, prefix = self._held, self._restored, "./" if f"{root}/".startswith("./") else f"{root}/"
+        claim = functools.partial(claim_of, visits, root, disks.disk_of(self._real(root)).identity)
+        allowed = {path.removeprefix(prefix): entry for path, entry in inside.items() if self._is_allowed(path, prefix)}
+        base = os.path.realpath(self._real(prefix))
+        outcomes = Unpacker(shelf, base, claim, self._count).unpack(allowed)
+        held.roots.append(root)
+        for path, entry in inside.items():
+            match outcomes.get(path.removeprefix(prefix), "refused"):
+                case "kept":
+                    held.unsent.append(path)
+                case "in the way":
+                    held.absent[path] = entry
+                    restored.in_the_way += [path] * (entry.kind != "directory")
+                case "refused" | "damaged":
+                    restored.missing.append(path)
+                case outcome:
+                    held.entries[path] = entry
+                    if outcome == "written" and entry.kind == "file":
+                        held.signatures[path] = signature(os.lstat(self._real(path)))
+                    if entry.kind == "file" and (outcome == "written" or self._real(root) in restored.roots):
+                        restored.sizes[path] = entry.size
+                        restored.open += [path] * entry.is_open
+        if count := sum(outcome == "written" and allowed[path].kind == "file" for path, outcome in outcomes.items()):
+            print_line(f"restored {count:,} of the run's files in {base}, {self._bytes / 1e6:,.1f} MB")
+        self._bytes = 0
+
+    def _is_allowed(self, path: str, prefix: str) -> bool:
+        parts = path.removeprefix(prefix).split("/")
+        forbidden = (
+            prefix + "/".join(parts[: at + 1]) for at, name in enumerate(parts) if selection.is_forbidden(name)
+        )
+        return all(any(is_below(each, self._real(name)) for each in self._included) for name in forbidden)
+
+    def _is_included(self, real: str) -> bool:
+        return any(is_below(real, each) for each in self._included)
+
+    def _real(self, path: str) -> str:
+        return os.path.normpath(os.path.join(self._working, path.replace("\0", "")))
+
+    def _count(self, size: int) -> None:
+        self._bytes += size
+        if time.monotonic() > self._printed_at + LINE_EVERY:
+            self._printed_at = time.monotonic()
+            print_line(f"restoring the run's files from {self._directory}: {self._bytes / 1e6:,.0f} MB so far")
+
+    def _keep(self) -> None:
+        self._ledger.keep(self._held)
+        self._ledger.keep(self._restored)
+        # Only the courier needs these, and they can be many.
+        self._held = Holdings(self._directory)
+
+    # --- at the resume -------------------------------------------------------------------------------------
+
+    def resume(self, moment: Moment, logs: Mapping[str, int], is_continued: Callable[[str], bool | None]) -> None:
+        """Takes restored logs back to the state at ``moment``, and names the outputs that don't fit that state.
+
+        Args:
+            logs: the sizes of this rank's logs at that moment, by their real paths.
+            is_continued: returns whether a file is a log, or None if another rank writes it too.
+        """
+        if not (restored := self._ledger.restored()).roots and not restored.moments:
+            return
+        if restored.resumed_at is None:
+            with contextlib.suppress(OSError), self._ledger.locked():
+                (restored := self._ledger.restored()).resumed_at = moment
+                self._ledger.keep(restored)
+        if restored.resumed_at != moment:
+            return
+        sizes, short = {self._real(path): size for path, size in restored.sizes.items()}, []
+        for path, size in logs.items():
+            with contextlib.suppress(OSError):
+                # The stored copy keeps the later lines, which the repeated steps write again.
+                if sizes.get(path, 0) > size and is_continued(path) is not None:
+                    os.truncate(path, size)
+            has_size = sizes.get(path, os.path.getsize(path) if os.path.isfile(path) else 0)
+            short += [path] * (has_size < size and any(is_below(path, root) for root in restored.roots))
+        torn = [path for path in map(self._real, restored.open) if path not in logs and is_continued(path) is False]
+        for warning in self._warnings(restored, moment, short, torn):
+            tell_user(warning)
+
+    def _warnings(self, restored: Restored, moment: Moment, short: list[str], torn: list[str]) -> Iterator[str]:
+        def listed(paths: Iterable[str]) -> str:
+            return some(sorted({os.path.relpath(self._real(path)) for path in paths}), ", ")
+
+        resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's"
+        if None in restored.moments:
+            yield f"{resumes} without the files that its script has written on an earlier machine: none were uploaded"
+        elif (oldest := min(filter(None, restored.moments), default=moment)) < moment:
+            loop = " of an earlier training loop" * (oldest[0] != moment[0])
+            yield (
+                f"{resumes}, but its files are those of step {oldest[1]}{loop}: what the script has written or removed "
+                "in between was not uploaded"
+            )
+        if lost := {*restored.missing, *short}:
+            yield f"{resumes}, but these outputs were not stored in time, or can't be restored: {listed(lost)}"
+        if torn:
+            yield f"these outputs were being written when they were uploaded, and may be incomplete: {listed(torn)}"
+        if restored.in_the_way:
+            yield f"other files have the names of these outputs, and stay: {listed(restored.in_the_way)}. {download}"
+        if restored.waiting:
+            yield (
+                f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "
+                "reads them first, name that directory with --include-output"
+            )
+
+
+def _inside(paths: Iterable[str], root: str) -> list[str]:
+    return [path for path in paths if path.startswith(f"{root}/")]

@@ -1,0 +1,130 @@
+"""`Travel`, by which the run of one process restores its outputs, and describes them to the sender."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from seamark._base.environment import (
+    AUTO_RESUME,
+    COPY_OUTPUTS,
+    EXCLUDE_OUTPUTS,
+    INCLUDE_OUTPUTS,
+    JOB_FILES,
+    listed_in,
+    switch_in,
+)
+from seamark._base.urls import is_url
+from seamark._worker import launched
+from seamark._worker.host_memory import HostMemory
+from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.record import RunRecord, Wrote, only
+from seamark.integrations.runs.travel.arrival import Arrival
+from seamark.integrations.runs.travel.ledger import Ledger
+from seamark.integrations.runs.travel.lists import Moment
+from seamark.integrations.runs.travel.sending import OutputOrder, Sender
+
+TRAVELS = "outputs travel"
+"""The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
+OF_THE_SYSTEM = ["/etc", "/home", "/opt", "/root", "/run", "/tmp", "/usr", "/var"]
+"""What is not searched for outputs if the working directory is the root, as in many containers."""
+
+
+class Travel:
+    """The outputs of this process's run, as far as they travel. Create it before the script runs.
+
+    Args:
+        area: the name of the record's area in the job's memory.
+        number: the number of this process's set of ranks.
+
+    Attributes:
+        order: what the sender needs to know. It is complete once a training loop has begun.
+        is_on: whether the job's outputs travel. It is known once a training loop has begun.
+        has_ended: whether the script has ended, so that only the final outputs are sent.
+        local_ranks: the ranks on this host.
+    """
+
+    def __init__(self, record: RunRecord, area: str, number: int) -> None:
+        self._record, working = record, record.roots["."]
+        self._arrival: Arrival | None = None
+        self.is_on = self.has_ended = False
+        self.local_ranks: list[int] = []
+        self.ledger = Ledger(launched.job_memory() or HostMemory.private(), number)
+        self.ledger.mark(int(record.restarts), time.time(), trains=False)
+        self.order = OutputOrder("", working, area, dict(record.roots), record.program, number)
+        self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(_setting())
+        self.order.excluded = listed_in(os.environ, EXCLUDE_OUTPUTS)
+        self.order.included = [self._real(path) for path in listed_in(os.environ, INCLUDE_OUTPUTS)]
+        streams = ["/proc/self/fd/1", "/proc/self/fd/2"]
+        self.order.foreign = [*map(self._real, (*listed_in(os.environ, JOB_FILES), *streams))]
+        self.order.foreign += OF_THE_SYSTEM * (working == "/")
+        if not launched.is_below_launcher():
+            self.order.keeper = os.getppid()
+        self._is_wanted = _setting() is not False
+
+    @property
+    def has_arrived(self) -> bool:
+        """Whether outputs were looked for, so that `resume` names what is missing."""
+        return self._arrival is not None
+
+    def restore(self, directory: str, states: Sequence[str], command: Sequence[str]) -> None:
+        """Restores the outputs of the run in ``directory``. ``states`` has each training's state directory."""
+        if self._is_wanted and states:
+            self._arrival = Arrival(self.ledger, directory, self.order.working, self.order.included)
+            words = (word.rpartition("=")[2] for word in command[1:])
+            self._arrival.restore(states, [self._real(word) for word in words if "/" in word])
+
+    def before_write(self, path: str) -> None:
+        """Restores an output directory outside of the working directory, when the script first writes to it."""
+        if self._arrival:
+            self._arrival.before_write(path)
+
+    def begin_training(self, directory: str, output: str, since: float) -> list[str]:
+        """Notes a training loop of the run in ``directory``, and returns the directories whose outputs travel.
+
+        Args:
+            output: a trainer's output directory, or an empty string.
+            since: when the script has entered the loop.
+        """
+        if not self._is_wanted:
+            return []
+        self.order.directory = directory
+        if output and not is_url(output):
+            self.order.own.append(self._real(output))
+            self.before_write(self._real(output))
+        self.ledger.mark(int(self._record.restarts), since, trains=True)
+        if self._arrival is None:
+            Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
+        return self.order.directories(Journal(self._record.read(only_host=True), self._record.absolute))
+
+    def resume(self, moment: Moment, logs: Mapping[str, int], journal: Journal) -> None:
+        """Fits the restored outputs to the state at ``moment``, whose ``Metadata.logs`` are ``logs``."""
+        if self._arrival is None:
+            return
+        ranks = defaultdict[str, set[int]](set)
+        for event in only(Wrote, self._record.read(only_host=True)):
+            ranks[self._record.absolute(event.path)].add(event.rank)
+
+        def is_continued(path: str) -> bool | None:
+            # Ranks of different hosts write different files under one name.
+            if ranks[path].intersection(self.local_ranks) - {self._record.rank}:
+                return None
+            return journal.is_log(path) or path.endswith(".log")
+
+        self._arrival.resume(moment, {self._record.absolute(path): size for path, size in logs.items()}, is_continued)
+
+    def send_final(self, step: int) -> list[str]:
+        """Sends the outputs of the finished script, and returns warnings. Raises an OSError if that fails."""
+        return Sender(self.ledger.memory).send(self.order, step, is_final=True) if self.is_on else []
+
+    def _real(self, path: str) -> str:
+        with contextlib.suppress(ValueError):
+            return os.path.realpath(os.path.join(self._record.roots["."], os.path.expanduser(path)))
+        return path
+
+
+def _setting() -> bool | None:
+    return switch_in(os.environ, COPY_OUTPUTS)

@@ -1,0 +1,387 @@
+"""Uploads the outputs that have changed on this host, and publishes their list.
+
+During training, this module runs as the *courier*: a process beside the host's first rank, so that looking at many
+files takes no time from that rank's interpreter. It reads an order and a step from each line of its stdin, which is a
+socket, and answers with a line that has what to tell the user.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import queue
+import stat
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from seamark._base.exceptions import RestartAbort
+from seamark._base.urls import is_url
+from seamark._objects.archive import JOBS, Archive
+from seamark._objects.chunks import DamagedObject
+from seamark._objects.locations import store_at
+from seamark._objects.store import StoreError
+from seamark._worker.host_memory import HostMemory, host_memory
+from seamark._worker.notices import some, tell_user
+from seamark.integrations.runs import directory, names
+from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.record import RunRecord
+from seamark.integrations.runs.travel import disks, lists, selection
+from seamark.integrations.runs.travel.ledger import CLOCK_TICK, Ledger, training_periods
+from seamark.integrations.runs.travel.lists import (
+    CHUNK_BYTES,
+    DATA,
+    IN_FLIGHT,
+    ListName,
+    Moment,
+    OutputEntry,
+    OutputList,
+    Shelf,
+)
+from seamark.integrations.runs.travel.selection import Selection, is_below
+
+ROUNDS, PAUSE = 3, 0.2
+"""How often a file that is being written is read, and the seconds in between."""
+LIST_EVERY = 3.0
+"""The seconds between the lists of an upload that the machine's end may cut short."""
+MOST_VISITS = 50
+LOW_PRIORITY = 7
+NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
+
+
+class OutputOrder(msgspec.Struct):
+    """What a process needs to know to send a host's outputs.
+
+    Attributes:
+        directory, working: the run's directory, and the directory in which the script has started.
+        record, roots, program, number: the name of the run record's area, its roots and program, and the set of ranks.
+        states: the state directory of each training loop so far.
+        job: the label with which the job owns the last of these.
+        host, hosts: this host's index, and the number of hosts.
+        seed, keeper: as for ``disks.writers``.
+        own, foreign, included, excluded: as in a `Selection`.
+        elsewhere: the directories that an earlier host shares with this one, and sends.
+        copies_all: whether a directory travels even if it is as durable as the run's.
+    """
+
+    directory: str
+    working: str
+    record: str = ""
+    roots: dict[str, str] = {}
+    program: str = ""
+    number: int = 1
+    states: list[str] = []
+    job: str = ""
+    host: int = 0
+    hosts: int = 1
+    seed: str = ""
+    keeper: int = -1
+    own: list[str] = []
+    foreign: list[str] = []
+    included: list[str] = []
+    excluded: list[str] = []
+    elsewhere: list[str] = []
+    copies_all: bool = False
+
+    def directories(self, journal: Journal) -> list[str]:
+        """Returns the directories whose outputs have to travel."""
+        added = filter(os.path.isdir, self.included)
+        own = (path for path in self.own if selection.may_hold_outputs(path, self.working))
+        found = {self.working, *added, *own, *selection.output_directories(journal, self.working)}
+        return selection.outermost(path for path in found if self._travels(path))
+
+    def _travels(self, path: str) -> bool:
+        if any(is_below(path, each) for each in self.elsewhere):
+            return False
+        if self.copies_all or is_url(self.directory):
+            return True
+        disk = disks.disk_of(path)
+        return not disk.is_shared and disk.mount != disks.disk_of(self.directory).mount
+
+
+def signature(status: os.stat_result) -> str:
+    """Returns a text that changes whenever a file is written or replaced."""
+    return f"{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
+
+
+def newest_moment(states: Sequence[str]) -> Moment | None:
+    """Returns the moment of the newest checkpoint, given the state directory of each training loop."""
+    steps = ((number, directory.saved_steps(state)) for number, state in reversed(list(enumerate(states))))
+    return next(((number, max(found)) for number, found in steps if found), None)
+
+
+class Sender:
+    """Sends one host's outputs. It remembers which chunks are stored, so use one object for all checkpoints."""
+
+    def __init__(self, memory: HostMemory) -> None:
+        self._memory = memory
+        self._stored: set[str] | None = None
+        self._lists: dict[ListName, set[str]] = {}
+        """The chunks of each stored list."""
+        self._waiting = deque[Callable[[], object]]()
+
+    def send(self, order: OutputOrder, step: int, *, hurries: bool = False, is_final: bool = False) -> list[str]:
+        """Stores the outputs for the checkpoint of ``step``, and returns warnings. Raises an OSError if that fails.
+
+        Args:
+            hurries: whether the machine may be about to vanish. Then lists of what has arrived are published meanwhile,
+                and nothing is sent if the checkpoint has its list.
+            is_final: whether the script has ended. Then all other lists are deleted.
+        """
+        ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
+        with ledger.locked():
+            self._held = held = ledger.holdings(order.directory)
+            if hurries and held.sent == (len(order.states) - 1, step):
+                return []
+            self._shelf = Shelf(order.directory, order.host)
+            try:
+                found, warnings = self._look(ledger, is_final=is_final)
+                self._check_owner()
+                self._read_shelf()
+                self._upload(found, hurries=hurries)
+                name = self._publish()
+            except BaseException:
+                # Some chunks of this attempt may not have arrived.
+                self._stored = None
+                self._waiting.clear()
+                raise
+            held.sent, held.unsent = name.moment, sorted(self._missing)
+            ledger.keep(held)
+            # The next list tries again.
+            with contextlib.suppress(OSError):
+                self._delete_unused(name, is_final=is_final)
+        if unread := sorted(self._missing):
+            warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
+        return warnings
+
+    # --- finding the outputs -------------------------------------------------------------------------------
+
+    def _look(self, ledger: Ledger, *, is_final: bool) -> tuple[dict[str, os.stat_result], list[str]]:
+        order, held, self._at = self._order, self._held, time.time()
+        record = RunRecord(order.roots, order.program, self._memory, order.record)
+        record.places.append(order.directory)
+        try:
+            journal = Journal([each for each in record.read() if each.program == order.program], record.absolute)
+        except RestartAbort as error:
+            raise StoreError(error.reason) from None
+        roots, writers = order.directories(journal), disks.writers(order.seed, order.keeper)
+        # A directory stays among them when the journal has no room for its files.
+        roots = selection.outermost({*roots, *map(self._absolute, held.roots)} - set(order.elsewhere))
+        held.foreign |= {path for path in writers.others if any(is_below(path, root) for root in roots)}
+        rules = Selection(
+            journal,
+            [*held.periods, *training_periods(marks := ledger.marks())],
+            own=order.own,
+            known=set(map(self._absolute, (*held.entries, *held.unsent))),
+            in_the_way=set(map(self._absolute, held.absent)),
+            foreign={*held.foreign, *order.foreign},
+            states={order.directory, *order.states},
+            included=order.included,
+            excluded=order.excluded,
+            has_neighbours=order.working in writers.other_jobs,
+            is_final=is_final,
+        )
+        found = {self._portable(path): status for root in roots for path, status in rules.walk(root)}
+        held.roots, self._missing = list(map(self._portable, roots)), set(map(self._portable, rules.unreadable))
+        began = min((at for *_, at in marks), default=self._at)
+        visit = lists.Visit(began, {self._portable(root): disks.disk_of(root).identity for root in roots})
+        held.visits = [*(each for each in held.visits if each.began != began), visit][-MOST_VISITS:]
+        warning = (
+            f"another job works in {order.working} too. Files that compiled code or a subprocess writes there travel "
+            "only if they are in a directory that the script has made, or that --include-output names"
+        )
+        return found, [warning] * rules.has_neighbours
+
+    def _portable(self, path: str) -> str:
+        return names.portable(path, {".": self._order.working.rstrip("/")}).rstrip("/")
+
+    def _absolute(self, path: str) -> str:
+        return names.absolute(path, {".": self._order.working.rstrip("/")}) or "/"
+
+    # --- uploading -----------------------------------------------------------------------------------------
+
+    def _upload(self, found: dict[str, os.stat_result], *, hurries: bool) -> None:
+        held, changed = self._held, []
+        were_open = {path for path, entry in held.entries.items() if entry.is_open}
+        held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
+        held.entries = {path: each for path, each in held.entries.items() if path in found and self._has(each)}
+        held.signatures = {path: each for path, each in held.signatures.items() if path in held.entries}
+        for path, status in found.items():
+            if not stat.S_ISREG(status.st_mode):
+                with contextlib.suppress(FileNotFoundError):
+                    held.entries[path] = self._other_entry(path, status)
+            elif held.signatures.get(path) != signature(status):
+                changed.append(path)
+        changed.sort(key=lambda path: found[path].st_size)
+        self._missing.update(changed)
+        listed_at = 0.0
+        for left in reversed(range(ROUNDS)):
+            read = dict[str, os.stat_result]()
+            for path in changed:
+                if hurries and time.monotonic() > listed_at + LIST_EVERY:
+                    self._settle(read)
+                    self._publish()
+                    listed_at = time.monotonic()
+                if before := self._upload_file(path):
+                    read[path] = before
+            # A log stays open, but a checkpoint that the script is saving is soon complete.
+            changed = [path for path in self._settle(read) if path not in were_open]
+            if not changed or not left:
+                return
+            time.sleep(PAUSE)
+
+    def _other_entry(self, path: str, status: os.stat_result) -> OutputEntry:
+        if stat.S_ISDIR(status.st_mode):
+            return OutputEntry("directory", status.st_mode & 0o777, status.st_mtime_ns)
+        target = os.readlink(self._absolute(path))
+        if os.path.isabs(target) and is_below(target, self._order.working):
+            target = os.path.relpath(target, os.path.dirname(self._absolute(path)))
+        return OutputEntry("link", 0o777, status.st_mtime_ns, target=target)
+
+    def _upload_file(self, path: str) -> os.stat_result | None:
+        """Uploads a file's new chunks, and returns its status from before. It counts as open until `_settle`."""
+        self._held.signatures.pop(path, None)
+        try:
+            with open(os.open(self._absolute(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+                status, chunks, size = os.fstat(file.fileno()), [], 0
+                # A write within the same tick of the clock would not change the file's times.
+                time.sleep(min(max(status.st_ctime + CLOCK_TICK - time.time(), 0), CLOCK_TICK))
+                while data := file.read(min(CHUNK_BYTES, status.st_size - size)):
+                    chunks.append(self._upload_chunk(data))
+                    size += len(data)
+        except StoreError:
+            raise
+        except FileNotFoundError:
+            self._held.entries.pop(path, None)
+            self._missing.discard(path)
+            return None
+        except OSError:
+            return None
+        entry = OutputEntry("file", status.st_mode & 0o777, status.st_mtime_ns, size, tuple(chunks), is_open=True)
+        self._held.entries[path] = entry
+        self._missing.discard(path)
+        return status
+
+    def _upload_chunk(self, data: bytes) -> str:
+        assert self._stored is not None
+        if (digest := lists.digest_of(data)) not in self._stored:
+            if len(self._waiting) >= IN_FLIGHT:
+                self._waiting.popleft()()
+            self._waiting.append(self._shelf.store.begin_put(f"{DATA}/{digest}", [data]))
+            self._stored.add(digest)
+        return digest
+
+    def _settle(self, read: dict[str, os.stat_result]) -> list[str]:
+        """Marks the files that were read whole, removes them from ``read``, and returns the others.
+
+        A file that was half written is either still open, or has changed since.
+        """
+        are_open = disks.writers(self._order.seed, self._order.keeper).own if read else set()
+        for path, before in list(read.items()):
+            with contextlib.suppress(OSError):
+                if (real := self._absolute(path)) not in are_open and signature(os.lstat(real)) == signature(before):
+                    self._held.entries[path] = replace(self._held.entries[path], is_open=False)
+                    self._held.signatures[path] = signature(read.pop(path))
+        return list(read)
+
+    def _has(self, entry: OutputEntry) -> bool:
+        return self._stored is not None and self._stored.issuperset(entry.chunks)
+
+    # --- the lists -----------------------------------------------------------------------------------------
+
+    def _check_owner(self) -> None:
+        if self._order.states and (store := store_at(self._order.states[-1])):
+            JOBS[store.location] = self._order.job
+            Archive(store).check_owner()
+
+    def _read_shelf(self) -> None:
+        """Finds out which chunks are stored, unless this object has written the present lists."""
+        found = self._shelf.names()
+        if self._stored is not None and self._lists.keys() == set(found):
+            return
+        self._lists = {name: set() for name in found}
+        for name in found:
+            with contextlib.suppress(DamagedObject):
+                self._lists[name] = self._shelf.read(name).chunks
+        self._stored = self._shelf.chunks()
+        if not is_url(self._order.directory):
+            # A killed writer may have left half a file.
+            self._delete_chunks(self._stored.difference(*self._lists.values()))
+
+    def _publish(self) -> ListName:
+        order, held = self._order, self._held
+        while self._waiting:
+            self._waiting.popleft()()
+        self._check_owner()
+        serial = 1 + max((name.serial for name in self._lists), default=0)
+        name = ListName(serial, order.hosts, len(order.states) - 1, self._step)
+        roots = sorted({*held.roots, *held.absent_roots})
+        outputs = OutputList(1, self._at, disks.boot_id(), roots, held.absent | held.entries, sorted(self._missing))
+        self._shelf.write(name, replace(outputs, visits=held.visits))
+        self._lists[name] = outputs.chunks
+        return name
+
+    def _delete_unused(self, newest: ListName, *, is_final: bool) -> None:
+        """Keeps only the newest list, and that of the checkpoint from which a new machine would resume now."""
+        order, store = self._order, self._shelf.store
+        # Such a cache deletes at once, while the newer list may still wait in it.
+        if store.has_write_back_cache:
+            return
+        moment = None if is_final else newest_moment(order.states)
+        kept = {newest, lists.list_for(self._lists, moment) or newest}
+        self._check_owner()
+        store.delete([str(name) for name in self._lists.keys() - kept])
+        self._lists = {name: self._lists[name] for name in kept}
+        self._delete_chunks((self._stored or set()).difference(*self._lists.values()))
+        if not order.host and all(name.hosts == order.hosts for name in kept) and moment:
+            for shelf in lists.shelves_of(order.directory):
+                if shelf.host >= order.hosts:
+                    shelf.store.delete_folder()
+
+    def _delete_chunks(self, chunks: set[str]) -> None:
+        assert self._stored is not None
+        self._stored -= chunks
+        self._shelf.store.delete([f"{DATA}/{chunk}" for chunk in chunks])
+
+    def send_or_explain(self, order: OutputOrder, step: int, *, hurries: bool) -> list[str]:
+        """Calls `send`, and returns a failure as a warning."""
+        try:
+            return self.send(order, step, hurries=hurries)
+        except OSError as error:
+            return [f"{NOT_SAVED}: {error}"]
+
+
+def send_last(memory: HostMemory, order: bytes, step: int) -> None:
+    """Sends the outputs for an emergency checkpoint. ``_storage.last_save`` looks this function up by name."""
+    for warning in Sender(memory).send_or_explain(lists.decoded(order, OutputOrder), step, hurries=True):
+        tell_user(warning)
+
+
+def main() -> None:
+    """Runs the courier, which ends with its rank, even amid an upload."""
+    memory, requests = host_memory(), queue.Queue[bytes](1)
+    assert memory is not None
+
+    def read_requests() -> None:
+        with contextlib.suppress(OSError):
+            for line in sys.stdin.buffer:
+                requests.put(line)
+        os._exit(0)
+
+    threading.Thread(target=read_requests, daemon=True).start()
+    os.nice(LOW_PRIORITY)
+    sender = Sender(memory)
+    while True:
+        order, step, hurries = json.loads(requests.get())
+        warnings = sender.send_or_explain(msgspec.convert(order, OutputOrder), step, hurries=hurries)
+        os.write(0, json.dumps(warnings).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main()
