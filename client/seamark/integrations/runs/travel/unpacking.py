@@ -78,7 +78,7 @@ class Unpacker:
                 if (outcome := self._prepare(path, entry)) in ("new", "older"):
                     wanted[path] = outcome == "older"
                 else:
-                    outcomes[path] = outcome  # type: ignore[assignment]
+                    outcomes[path] = outcome
         chunks = self._downloads([entries[path] for path in wanted])
         for path, replaces in wanted.items():
             own = (next(chunks) for _ in entries[path].chunks)
