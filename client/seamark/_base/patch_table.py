@@ -79,6 +79,8 @@ PERMANENT = (
           "Hide the run's outputs from the setup code."),
     Patch("torch.{save,load} safetensors.torch.{save_file,load_file}", "integrations/runs/file_hooks.py", When.AUTO,
           "Protect checkpoints, request a snapshot after a save, and give repeated code the version it first loaded."),
+    Patch("sqlite3.connect h5py.File.__init__", "integrations/runs/native_hooks.py", When.AUTO,
+          "Find the databases and HDF5 files that the script changes in place."),
     Patch("torch.save", "tracking/tracked.py", When.TRACK, "Request a snapshot after the script's own checkpoint."),
     Patch(f"torch.optim.Optimizer.__init__ torch.amp.GradScaler.step {_DATA}.DataLoader.__init__",
           "integrations/own_loops/loop_hooks.py", When.AUTO,

@@ -137,6 +137,12 @@ class Metadata(TypedDict, total=False):
     """The sizes of the text files that the script is writing."""
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
+    streams: list[str]
+    """The open files that a resume can't continue (``integrations/runs/streams.py``)."""
+    updated_files: dict[str, bytes | None]
+    """The content of the files that training changes in place (``integrations/runs/updates.py``)."""
+    growing_files: dict[str, int]
+    """The sizes of the growing files that steps rewrite as a whole (``integrations/runs/rewrites.py``)."""
     position_in_the_epoch: PackedPosition | None
     """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]

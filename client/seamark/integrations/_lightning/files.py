@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import itertools
 import json
+import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,7 @@ from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations._core.trainer_adapter import TrainerAdapter
 from seamark.integrations._lightning.loop import open_without_deleting, package_of, set_version, trained_batches
+from seamark.integrations.runs.run import RUN
 
 OLD_NOTE = "lightning.json"
 """The file in which releases up to 0.4.0 stored the log and checkpoint names that are now in the run record."""
@@ -153,9 +156,12 @@ class _Table:
     def go_back(self, count: int, waiting: list[Mapping[str, Any]]) -> None:
         rows = self._rows()[: 1 + count]
         if rows:
-            with (new := self._path.with_suffix(".new")).open("w", newline="") as file:
-                csv.writer(file).writerows(rows)
-            new.replace(self._path)
+            with self._path.open("rb") as file:
+                lines = csv.reader(line.decode(errors="replace") for line in iter(file.readline, b""))
+                list(itertools.islice(lines, len(rows)))
+                start, end = file.tell(), file.seek(0, os.SEEK_END)
+            # Only a run under --auto-resume has an end at which the rows could be dropped.
+            RUN.outputs.aside.cut(os.path.realpath(self._path), start, end, repeated_from=None if RUN.pid else 0)
         self._count, self._writer.metrics = len(rows[1:]), list(map(dict, waiting))
 
     def _rows(self) -> list[list[str]]:

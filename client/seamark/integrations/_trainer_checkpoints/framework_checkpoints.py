@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 from seamark._worker.notices import tell_user
+from seamark.integrations.runs.aside import rename_damaged
 
 log = logging.getLogger("seamark")
 
@@ -36,7 +37,7 @@ def is_torn(given: object, directory: Path) -> bool:
 
 
 def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
-    """Removes a rank's RNG state file if the rank was killed while writing it.
+    """Renames a rank's RNG state file if the rank was killed while writing it.
 
     Each rank writes its own file, so an otherwise complete checkpoint can contain a truncated one.
     """
@@ -46,7 +47,7 @@ def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
             f"an RNG state file in {checkpoint} is truncated. Its rank resumes with a different RNG state, so the "
             "result may differ from that of an undisturbed run"
         )
-        path.unlink()
+        rename_damaged(path)
 
 
 def of_lightning(directory: Path) -> list[Path]:

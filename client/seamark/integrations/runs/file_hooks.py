@@ -11,7 +11,6 @@ import functools
 import io
 import itertools
 import os
-import re
 import shutil
 import sys
 import threading
@@ -24,19 +23,20 @@ from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
 from seamark._worker.steps import STEPS
 from seamark.integrations.runs import own_saves
+from seamark.integrations.runs.aside import discard
 from seamark.integrations.runs.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
+from seamark.integrations.runs.journal import NO_OUTPUT
 from seamark.integrations.runs.record import Kind
 from seamark.integrations.runs.run import RUN
 
 Original = Callable[..., Any]
 
-NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.lock$")
 WITH_OWN_FILES = (
     "tempfile", "filelock", "wandb", "mlflow", "huggingface_hub", "datasets", "triton", "numba", "torch._inductor",
     "torch._dynamo", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic", "matplotlib.font_manager",
-    "numpy._core.memmap", "importlib",
+    "importlib",
 )  # fmt: skip
-"""Modules whose file operations are not intercepted, because they keep caches or stores, or memory-map files."""
+"""Modules whose file operations are not intercepted, because they keep caches or stores of their own."""
 WRAPPERS = ("save_unless_protected", "load_first_version")
 DEEPEST = 24
 HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
@@ -70,14 +70,14 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
         # pickle calls torch.save for each tensor, with a buffer.
         if RUN.is_in_custom_loop and not isinstance(given, io.BytesIO):
             STEPS.note_save()
-        if path := _of_script(given):
+        if path := path_of_script(given):
             outputs.make_again(path)
             if outputs.is_protected(path, is_checkpoint=True):
                 return None
             outputs.first_reads.before_change(path, is_in_place=True)
             outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
             return own_saves.save_with_room(path, lambda: save(*arguments, **named))
-        if isinstance(given, io.BufferedWriter) and (path := _of_script(given.name)):
+        if isinstance(given, io.BufferedWriter) and (path := path_of_script(given.name)):
             own_saves.make_room(path)
         return save(*arguments, **named)
 
@@ -94,17 +94,19 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
             isinstance(given, io.BufferedReader),
             outputs.is_replaying or not outputs.stage.is_training,
         )
-        if is_watched and (path := _of_script(getattr(given, "name", "") if is_open else given)):
+        if is_watched and (path := path_of_script(getattr(given, "name", "") if is_open else given)):
             if not is_open and (kept := outputs.first_version(path)):
                 named.pop(path_name, None)
                 return load(kept, *arguments[1:], **named)
             outputs.before_load(path)
+        elif not is_open and _last_part(given) in outputs.own_names and outputs.is_own(path := path_of_script(given)):
+            outputs.writers.before_step_reads(path)
         return load(*arguments, **named)
 
     patch(owner, name, load_first_version)
 
 
-def _of_script(given: Any, *, follows: bool = True) -> str:
+def path_of_script(given: Any, *, follows: bool = True) -> str:
     """Returns the real path of a hook's argument, or an empty string if the run ignores this call.
 
     Call it directly from the hook, because it inspects the stack.
@@ -137,21 +139,21 @@ def _last_part(path: Any) -> str:
 
 def _stat(original: Original, path: Any, **named: Any) -> Any:
     is_candidate = (names := RUN.outputs.hidden_names) and _last_part(path) in names and named.get("dir_fd") is None
-    if is_candidate and RUN.outputs.is_hidden(_of_script(path, follows=False)):
+    if is_candidate and RUN.outputs.is_hidden(path_of_script(path, follows=False)):
         raise FileNotFoundError(errno.ENOENT, HIDDEN, path)
     return original(path, **named)
 
 
 def _list(original: Original, path: Any = ".") -> Any:
     names = original(path)
-    if _may_hide(names) and (directory := _of_script(path)):
+    if _may_hide(names) and (directory := path_of_script(path)):
         hidden = RUN.outputs.hidden_in(directory, names)
         return [name for name in names if name not in hidden]
     return names
 
 
 def _scan(original: Original, path: Any = ".") -> Any:
-    if RUN.outputs.hidden_names and (directory := _of_script(path)) and RUN.outputs.journal.has(directory):
+    if RUN.outputs.hidden_names and (directory := path_of_script(path)) and RUN.outputs.journal.has(directory):
         entries = list(original(path))
         hidden = RUN.outputs.hidden_in(directory, [entry.name for entry in entries])
         return _Entries(entry for entry in entries if entry.name not in hidden)
@@ -204,15 +206,24 @@ def _before_read(path: str, given: Any) -> None:
 
 def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
     outputs = RUN.outputs
+    if sys._getframe(1).f_globals.get("__name__") == "numpy._core.memmap":
+        if "+" in mode and (path := path_of_script(file)):
+            outputs.writers.before_update(path, "mapped", empties="w" in mode)
+        return original(file, mode, *more, **named)
     if not isinstance(mode, str) or "r" in mode:
         if "+" in str(mode):
-            if _last_part(file) in outputs.own_names and (path := _of_script(file)):
+            if _last_part(file) in outputs.own_names and (path := path_of_script(file)):
                 outputs.seals.before_write(path)
-        elif not outputs.stage.is_training and _may_concern_run(_last_part(file)) and (path := _of_script(file)):
+                outputs.writers.before_update(path, "reopened", empties=False)
+        elif outputs.stage.is_training:
+            if _last_part(file) in outputs.own_names and outputs.is_own(path := path_of_script(file)):
+                outputs.writers.before_step_reads(path)
+        elif _may_concern_run(_last_part(file)) and (path := path_of_script(file)):
             _before_read(path, file)
             file = outputs.first_version(path) or file
         return original(file, mode, *more, **named)
-    if "opener" in named or len(more) > 5 or not (path := _of_script(file)):
+    if "opener" in named or len(more) > 5 or not (path := path_of_script(file)):
+        outputs.writers.ignore(file)
         return original(file, mode, *more, **named)
 
     kind: Kind = "text" if "b" not in mode else "checkpoint" if path.endswith(STATES) else "binary"
@@ -227,7 +238,9 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
     is_plain = has_hooks(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
     # fsspec opens all files as binary. A trainer's integration looks after that trainer's tables.
     is_table = path.endswith(".csv") and RUN.is_in_custom_loop
-    may_be_log = kind == "text" or is_table or (is_plain and "w" in mode)
+    may_be_log = kind == "text" or is_table or is_plain
+    if ".tfevents." not in path:
+        outputs.writers.before_write(path, kind, appends="a" in mode, may_be_log=may_be_log)
     if outputs.is_replaying and may_be_log and ("a" in mode or outputs.journal.is_log(path)):
         outputs.logs.spare(path)
         named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
@@ -249,7 +262,9 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
 
 def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **named: Any) -> Any:
     writes = flags & (os.O_CREAT | os.O_TRUNC) and not flags & os.O_APPEND and named.get("dir_fd") is None
-    if not writes or not (real := _of_script(path)):
+    if not writes or not (real := path_of_script(path)):
+        if writes:
+            RUN.outputs.writers.ignore(path)
         return original(path, flags, *more, **named)
     if RUN.outputs.is_hidden(real):
         flags &= ~os.O_EXCL
@@ -262,7 +277,7 @@ def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **na
 
 
 def _make_directory(original: Original, path: Any, *more: Any, **named: Any) -> None:
-    outputs, real = RUN.outputs, _of_script(path, follows=False) if named.get("dir_fd") is None else ""
+    outputs, real = RUN.outputs, path_of_script(path, follows=False) if named.get("dir_fd") is None else ""
     if real and outputs.link_to_first(real, "directory"):
         return
     is_again = real and outputs.make_again(real)
@@ -276,7 +291,7 @@ def _make_directory(original: Original, path: Any, *more: Any, **named: Any) -> 
 
 
 def _symlink(original: Original, src: Any, dst: Any, *more: Any, **named: Any) -> None:
-    path = _of_script(dst, follows=False) if named.get("dir_fd") is None else ""
+    path = path_of_script(dst, follows=False) if named.get("dir_fd") is None else ""
     if not (path and RUN.outputs.make_again(path) and RUN.outputs.is_replaying and os.path.islink(path)):
         original(src, dst, *more, **named)
         if path:
@@ -284,16 +299,16 @@ def _symlink(original: Original, src: Any, dst: Any, *more: Any, **named: Any) -
 
 
 def _remove(original: Original, path: Any, *more: Any, **named: Any) -> None:
-    if real := _of_script(path, follows=False) if named.get("dir_fd") is None else "":
+    if real := path_of_script(path, follows=False) if named.get("dir_fd") is None else "":
         if RUN.outputs.is_link(real):
             path = real = os.path.realpath(real)
-        if RUN.outputs.must_stay(real) or RUN.outputs.before_removal(real):
+        if RUN.outputs.remove_for_setup(real) or RUN.outputs.must_stay(real) or RUN.outputs.before_removal(real):
             return
     original(path, *more, **named)
 
 
 def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
-    outputs, source, target = RUN.outputs, _of_script(src, follows=False), _of_script(dst, follows=False)
+    outputs, source, target = RUN.outputs, path_of_script(src, follows=False), path_of_script(dst, follows=False)
     if named or not source or not target:
         original(src, dst, **named)
         return
@@ -305,10 +320,10 @@ def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
         return
     kind: Kind = "directory" if os.path.isdir(source) else "checkpoint" if target.endswith(STATES) else "binary"
     if outputs.is_protected(target, is_checkpoint=kind != "binary") and outputs.is_fresh(source):
-        shutil.rmtree(source) if kind == "directory" else os.unlink(source)
+        discard(source)
         return
     is_new = not os.path.lexists(target)
     for path in (source, target):
-        outputs.first_reads.before_change(path, is_in_place=False)
+        outputs.before_leaving(path)
     original(src, dst)
-    outputs.add(target, kind, is_new=is_new)
+    outputs.add(target, kind, is_new=is_new, is_renamed=True)

@@ -16,8 +16,10 @@ from collections.abc import Callable, Collection, Iterator
 
 from seamark.integrations.runs.record import Event, Marked, Note, Wrote, only
 
+NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.lock$")
 UPDATED = "an optimizer has stepped"
 """The name of the `Note` that is recorded when setup ends and training starts."""
+OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
 MOST_NOTES, LARGEST_NOTE, LARGEST_FLAG = 16, 1 << 20, 64
 DAY = re.compile(r"(20\d\d\D?)?\d\d\D?\d\d|\d\d")
 
@@ -83,6 +85,16 @@ class Journal:
         beside = (path for path in new if os.path.dirname(path) in outputs or self.is_log(path))
         return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
 
+    def made_after(self, moment: float, rank: int) -> set[str]:
+        """The outputs that a rank has created after a moment, except logs and what may be a note of its failure."""
+        return {
+            path
+            for path, each in self.first.items()
+            # The record has times in milliseconds.
+            if each.is_new and each.rank == rank and each.at > moment + 0.001 and not self.is_log(path)
+            if not _is_tiny(path) and not (each.kind == "text" and path in self._last_writes)
+        }
+
     def is_note(self, path: str) -> bool:
         """Whether a path is a small text file that the script only wrote, or a directory with a few such files."""
         if (event := self.first.get(path)) is None or path in self.marks["input"]:
@@ -126,7 +138,11 @@ class Journal:
         """
         if path not in self._last_writes or self.is_log(path) or not self.first[path].stage.is_training:
             return False
-        return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG
+        return _is_tiny(path)
+
+
+def _is_tiny(path: str) -> bool:
+    return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG
 
 
 def _size(path: str) -> int:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from seamark._worker.notices import some, tell_user
+from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.names import checksum
 from seamark.integrations.runs.record import Marked, RunRecord
@@ -92,7 +93,8 @@ class Logs:
         note_write: records in the run record that the current stage writes a file.
     """
 
-    def __init__(self, record: RunRecord, journal: Journal, note_write: Callable[[str], None]) -> None:
+    def __init__(self, record: RunRecord, journal: Journal, aside: Aside, note_write: Callable[[str], None]) -> None:
+        self._aside = aside
         self._record, self._journal, self._note_write, self._tails = record, journal, note_write, Tails(record)
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
@@ -102,6 +104,10 @@ class Logs:
         self._sizes: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
+
+    def has(self, path: str) -> bool:
+        """Whether this process has opened ``path`` as a file that may be a log."""
+        return path in self._open
 
     def spare(self, path: str) -> None:
         """Remembers a log's current size. Call it before code that is rerun on resume opens the log."""
@@ -125,13 +131,14 @@ class Logs:
             self._mark(path, "log" if path in self._truncated else "table")
         if "a" in mode or path in self._sizes:
             self._changed.add(path)
-        if ("a" in mode or path in self._spared) and ("b" not in mode or path.endswith(".csv")):
+        if "a" in mode or (path in self._spared and ("b" not in mode or path.endswith(".csv"))):
             buffer = getattr(file, "buffer", file)
             self._follow_writes(path, getattr(buffer, "raw", buffer))
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
         self._open[path] = writer
+        self._changed.add(path)
         self._note_write(path)
         self._mark(path, "events")
 
@@ -154,14 +161,25 @@ class Logs:
                 self._sizes[path] = os.path.getsize(path)
         return {self._record.portable(path): size for path, size in self._sizes.items()}
 
-    def resume(self, saved: Mapping[str, int]) -> None:
+    def flush(self) -> None:
+        """Flushes the logs that are still open."""
+        for path in self._open_paths():
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+
+    def resume(self, saved: Mapping[str, int], snapshot_at: float) -> None:
         """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
         sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 self._note_write(path)
-                doubled += [path] * (not self._cut_back(path, sizes.get(path)))
+                # The saved sizes may lack a file that was opened and closed between two snapshots.
+                is_finished = path not in sizes and os.path.getmtime(path) <= snapshot_at
+                try:
+                    doubled += [path] * (not is_finished and not self._cut_back(path, sizes.get(path)))
+                except OSError:
+                    doubled += [path] * os.path.exists(path)
                 self._sizes[path] = os.path.getsize(path)
                 self._stop_appending(path)
                 self._note_header(path)
@@ -190,7 +208,7 @@ class Logs:
                 self._flush(path)
                 tail, size = self._tails.get(path), os.path.getsize(path)
                 if path in self._journal.marks["events"] and is_from_start:
-                    os.unlink(path)
+                    self._aside.remove(path)
                 elif path in self._truncated:
                     self._remove_bytes(path, 0, self._spared.get(path, 0))
                 elif is_from_start and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
@@ -224,10 +242,10 @@ class Logs:
         ``size`` is None if the log was started after the snapshot.
         """
         if path in self._journal.marks["events"]:
-            os.unlink(path) if size is None else os.truncate(path, min(size, os.path.getsize(path)))
+            self._aside.remove(path) if size is None else self._truncate(path, min(size, os.path.getsize(path)))
             return True
         if size is not None and path in self._truncated and size <= os.path.getsize(path):
-            os.truncate(path, size)
+            self._truncate(path, size)
             return True
         tail = self._tails.get(path)
         if self._journal.is_log(path) and tail:
@@ -243,15 +261,16 @@ class Logs:
             return True
         return size == start
 
+    def _truncate(self, path: str, size: int) -> None:
+        self._aside.cut(path, size, os.path.getsize(path), repeated_from=self._spared.get(path))
+
     def _remove_bytes(self, path: str, start: int, end: int) -> None:
-        with io.FileIO(path, "r+") as log:
-            log.seek(end)
-            size = log.truncate(start + os.pwrite(log.fileno(), log.readall(), start))
+        size = self._aside.cut(path, start, end, repeated_from=self._spared.get(path))
         self._tails.before_write(path, size, 0)
         # The script may write its header only if the file does not exist.
         first = self._journal.first.get(path)
         if not size and first and first.is_new and path not in self._truncated | self._appended:
-            os.unlink(path)
+            self._aside.remove(path)
 
     def _earlier_logs(self) -> set[str]:
         journal = self._journal

@@ -10,17 +10,20 @@ import tempfile
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from seamark._base import script_files
 from seamark._worker.notices import some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
-from seamark.integrations.runs.journal import Journal, ancestors
+from seamark.integrations.runs.aside import Aside, discard
+from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancestors
 from seamark.integrations.runs.logs import Logs
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
+from seamark.integrations.runs.writers import Writers
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata
@@ -37,7 +40,6 @@ REMOVED_LATER = "removed after its loop"
 """The name of the `Note` with a file that one training loop has written and a later one has removed."""
 CLOCK_SLACK = 2.0
 """The tolerance in seconds for coarse file system timestamps."""
-OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
 
 
 class Outputs:
@@ -58,7 +60,9 @@ class Outputs:
     def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool) -> None:
         self._record, self._hides, self.started_at = record, hides, time.time()
         self.journal = journal = Journal(earlier, record.absolute)
-        self.logs = Logs(record, journal, lambda path: self.add(path, "text", is_new=False))
+        self.aside = Aside(record)
+        self.logs = Logs(record, journal, self.aside, lambda path: self.add(path, "text", is_new=False))
+        self.writers = Writers(record, earlier, journal, self.aside, self.logs.has)
         self.seals, self.first_reads = Seals(record), FirstReads(record)
         self.has_training = bool(only(TrainingStarted, earlier))
         self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
@@ -92,22 +96,28 @@ class Outputs:
         self.stage, self._repeats_steps = stage, False
         self.stop_hiding()
         self.end_later_weights()
+        self.writers.enter(stage)
         if stage.is_training:
             self.logs.note_writes()
         elif self.is_replaying and self._hides:
-            self._hidden = self.journal.outputs(stage) - self._made_again
-            self.hidden_names = set(map(os.path.basename, self._hidden))
+            self._hide(self.journal.outputs(stage) - self._made_again)
 
     def repeat_steps(self) -> None:
         """Lets a restored loop before the interrupted one remove its own files, as it did when it first ran."""
         self._repeats_steps = True
+        self.writers.after_earlier_loop()
 
     def stop_hiding(self) -> None:
         """Makes all earlier outputs visible. Call it when the setup code reaches the training loop."""
-        self._hidden, self.hidden_names = set(), set()
+        self._hide(set())
+
+    def _hide(self, paths: set[str]) -> None:
+        self._hidden, self.hidden_names = paths, set(map(os.path.basename, paths))
 
     def begin_later_weights(self, snapshot_at: float) -> None:
         """Marks the start of code that is rerun with later weights than it had the first time."""
+        if self._hides and not self._later_weights_since:
+            self.writers.streams.before_rerun(self.stage, snapshot_at)
         self._snapshot_at, self._later_weights_since = snapshot_at, self._later_weights_since or time.time()
 
     def end_later_weights(self) -> None:
@@ -126,33 +136,47 @@ class Outputs:
 
     def before_script(self) -> None:
         """Protects the earlier outputs that the hooks can't protect. Call it before the script runs again."""
+        if self._hides and self.is_on:
+            self.writers.before_script()
 
     def at_snapshot(self) -> Metadata:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
         sizes = self.logs.sizes()
         self.seals.renew()
-        return {"logs": sizes}
+        return {**self.writers.at_snapshot(), "logs": sizes}
 
     def undo(self) -> None:
         """Takes back what this attempt's setup code has done to the files, which belong to another run."""
         self.logs.undo()
+        self.writers.undo()
 
     def finish(self, *, is_last_rank: bool) -> None:
         """Settles the files of a finished run. Each rank calls it, and the last one once more."""
+        self.logs.flush()
+        self.writers.finish()
+        self.aside.settle(is_end=True, of_all_ranks=is_last_rank)
 
     def resume(self, saved: Metadata, step: int) -> None:
         """Ends the replay, and takes the files back to the snapshot. Call it when the latest loop is restored."""
         sizes, snapshot_at = saved.get("logs", {}), saved.get("taken_at", 0.0)
         own = (path for path in self._existing if self.journal.first[path].rank == self._record.rank)
         # Another rank may have resumed sooner, and removed its own files.
-        if lost := [path for path in own if not os.path.lexists(path) and path not in self._removed]:
+        missing = {path for path in own if not os.path.lexists(path)} - self._removed
+        if lost := sorted(missing - self.aside.waiting(missing).keys()):
             tell_user(
                 f"{some(lost, ', ')} disappeared while the setup code ran again on resume: Seamark can't intercept "
                 "external commands such as rm"
             )
+        self.aside.settle(is_end=False)
+        self.aside.step = step
         self.end_replay()
         self._remove_again(snapshot_at)
-        self.logs.resume(sizes)
+        self.logs.resume(sizes, snapshot_at)
+        self.writers.resume(saved, snapshot_at)
+        # A trainer decides by itself which of its files it writes again.
+        if "levels" in saved and snapshot_at:
+            later = self.journal.made_after(snapshot_at, self._record.rank)
+            self._hide(later - self._made_again - set(self.writers.threads.earlier))
 
     def _remove_again(self, snapshot_at: float) -> None:
         """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.
@@ -163,12 +187,13 @@ class Outputs:
             stage = self._written.get(path := self._record.absolute(note.value), self.stage)
             if note.at < snapshot_at and stage < self.stage and not self.journal.is_changed_after(path, stage):
                 with contextlib.suppress(OSError):
-                    os.unlink(path)
+                    discard(path)
 
     def start_over(self, *, is_protected: bool = True) -> None:
         """Ends the replay and resets the logs. Call it if the first training loop has no state or is unprotected."""
         if self.is_replaying:
             self.end_replay()
+            self.writers.start_over()
             self.logs.start_over(is_from_start=self._hides and (is_protected or self.journal.has_updated))
             if self.own_checkpoints:
                 tell_user(
@@ -187,12 +212,14 @@ class Outputs:
                 if (file := weak()) and not file.closed:
                     file.flush()
                     scratch.seek(0)
+                    self.aside.keep(path, Path(path), is_waiting=True)
+                    kept = self.aside.put_beside(self.aside.waiting([path])[path])
                     with open(path, "w+b", buffering=0) as real:
                         real.write(scratch.read())
                         os.dup2(real.fileno(), file.fileno(), inheritable=False)
                     tell_user(
-                        f"the script has reopened {path} for writing on resume and keeps it open, so the file has "
-                        "lost its earlier content"
+                        f"the script has reopened {path} for writing on resume and keeps it open. Its earlier "
+                        f"content is kept as {kept}"
                     )
 
     # --- what the script sees ------------------------------------------------------------------------------
@@ -200,7 +227,7 @@ class Outputs:
     def is_hidden(self, path: str) -> bool:
         """Whether ``path`` is an earlier output that no process's setup code has recreated yet."""
         if path in self._hidden:
-            self._follow_others()
+            self._follow_others([path])
             self._concealed |= self._hidden & {path}
         return path in self._hidden
 
@@ -215,8 +242,9 @@ class Outputs:
 
     def hidden_in(self, directory: str, entries: list[str]) -> set[str]:
         """Returns the entries to omit from a listing of ``directory``."""
-        self._follow_others()
-        paths = {os.path.join(directory, name) for name in self.hidden_names.intersection(entries)} & self._hidden
+        paths = {os.path.join(directory, name) for name in self.hidden_names.intersection(entries)}
+        self._follow_others(paths)
+        paths &= self._hidden
         made = {path for path in paths if os.path.isdir(path) and self.journal.first[path].stage == self.stage}
         others = (
             path
@@ -224,7 +252,7 @@ class Outputs:
             if name[0] not in "._" and not self.journal.has(path := os.path.join(directory, name))
         )
         # A script that counts the entries would choose the number of a later job.
-        if made and any(os.path.isdir(path) and self._is_recent(path) for path in others):
+        if made and self.is_replaying and any(os.path.isdir(path) and self._is_recent(path) for path in others):
             paths -= made
         self._concealed |= paths
         own = {name for name in entries if name.startswith(names.DIRECTORY)} if self._hidden else set()
@@ -265,6 +293,13 @@ class Outputs:
         since = self.stage - 1 if self.stage.is_after_training else self.stage
         return self._hides and (self.journal.is_changed_after(path, since) or names_link) and self._is_behind()
 
+    def remove_for_setup(self, path: str) -> bool:
+        """Moves aside an updated file that the repeated setup code removes. Returns whether it did."""
+        with contextlib.suppress(OSError):
+            if not self.stage.is_training and self._is_of_earlier_attempt(path) and self._hides:
+                return self.writers.updates.remove_for_setup(path)
+        return False
+
     def must_stay(self, path: str) -> bool:
         """Whether the code that runs now must not delete or rename a path."""
         if not self._is_of_earlier_attempt(path):
@@ -297,7 +332,8 @@ class Outputs:
                 self._made_again.add(each)
             if each in self._hidden:
                 self._hidden.discard(each)
-                self._record.add(Marked(self._record.portable(each), "made again"))
+                if self.is_replaying:
+                    self._record.add(Marked(self._record.portable(each), "made again"))
         return first is not None and first.is_new and not is_known
 
     def link_to_first(self, path: str, kind: Kind) -> bool:
@@ -335,8 +371,9 @@ class Outputs:
         """Whether ``path`` is a symlink that Seamark created instead of the script's file or directory."""
         return path in self.links or (path in self.journal.first and self.journal.first[path].kind == "link")
 
-    def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
+    def add(self, path: str, kind: Kind, *, is_new: bool, is_renamed: bool = False) -> None:
         """Records a write."""
+        self.writers.after_write(path, kind, is_new=is_new, is_renamed=is_renamed)
         if kind == "checkpoint" and self.stage.is_training:
             script_files.note_checkpoint(path)
         if kind == "checkpoint" or (kind == "text" and (not self.stage or self.is_own(path))):
@@ -366,6 +403,11 @@ class Outputs:
             self._noted.add(path)
             self._record.add(Marked(self._record.portable(path), "input"))
 
+    def before_leaving(self, path: str) -> None:
+        """Notes that the script removes, renames or replaces ``path``."""
+        self.first_reads.before_change(path, is_in_place=False)
+        self.aside.forget_cuts(path)
+
     def before_removal(self, path: str) -> bool:
         """Records that the script removes ``path``, and returns whether to skip the removal.
 
@@ -376,7 +418,8 @@ class Outputs:
         if not os.path.lexists(path):
             self._removed.update([path] * is_again)
             return is_again or (self.is_replaying and self.stage > 0 and path in self.journal.first)
-        self.first_reads.before_change(path, is_in_place=False)
+        self.before_leaving(path)
+        self.writers.note_emptied(path)
         first = self.journal.first.get(path)
         written = Stage(self._written.get(path, first.stage if first else self.stage))
         if written.is_training and self.stage.is_training and written < self.stage:
@@ -401,7 +444,11 @@ class Outputs:
             self._follow_others()
         return self.is_replaying
 
-    def _follow_others(self) -> None:
+    def _follow_others(self, paths: Iterable[str] = ()) -> None:
+        """Unhides what other processes have created again. In training, ``paths`` are checked by their times."""
+        if not self.is_replaying:
+            self._hidden -= {path for path in paths if not os.path.lexists(path) or self.is_fresh(path)}
+            return
         present = list(filter(self._record.is_present, self._record.read()))
         self._hidden -= {
             self._record.absolute(each.path) for each in only(Marked, present) if each.mark == "made again"

@@ -29,6 +29,7 @@ from seamark.integrations.runs.stored_records import RecordUploader
 
 FILES = "record-*.jsonl"
 Kind = Literal["directory", "text", "binary", "checkpoint", "link"]
+Writer = Literal["stream", "update", "thread"]
 
 
 class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
@@ -127,6 +128,26 @@ class Marked(Event):
     mark: Literal["input", "log", "table", "events", "made again"]
 
 
+class Writing(Event):
+    """Records that a writer other than a plain log has a file, or has finished it. The latest event applies.
+
+    Attributes:
+        writer: whether the file is kept open, changed in place, or written by a background thread.
+        phase: the number of the `Stage`.
+        is_own, is_new: whether no other job can need the file, and whether the run has created it.
+        in_setup: whether code that runs again on resume may open the file.
+    """
+
+    path: str
+    writer: Writer
+    phase: int
+    is_own: bool = False
+    in_setup: bool = False
+    is_new: bool = False
+    is_database: bool = False
+    is_over: bool = False
+
+
 class Note(Event):
     """Records a named value, such as the id of a logger's run. The latest note with a given name applies."""
 
@@ -222,7 +243,7 @@ class RunRecord:
         event.at, event.job, event.restarts = round(time.time(), 3), self.job, self.restarts
         event.program, event.rank = self.program, self.rank
         text = json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode()
-        with contextlib.suppress(OSError), self._locked():
+        with contextlib.suppress(OSError), self.locked():
             (self.area.append if self.area else self._without_area.extend)(b"[%d,%s]\n" % (zlib.crc32(text), text))
         # The set-up on another host may look for the path next.
         is_awaited = isinstance(event, Marked) and event.mark == "made again" and stored_records.has_peers()
@@ -242,7 +263,7 @@ class RunRecord:
                     uploader.flush(waits=syncs)
                 continue
             try:
-                with self._locked(), open(os.path.join(place, self._file), "ab") as file:
+                with self.locked(), open(os.path.join(place, self._file), "ab") as file:
                     file.write(self._of_host(file.tell()))
                     if syncs:
                         file.flush()
@@ -311,9 +332,10 @@ class RunRecord:
         return self.area.read_appended(start) if self.area else bytes(self._without_area[start:])
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
+        """Keeps the host's other processes and threads from changing the record in this block."""
         with self._lock, self.area.locked() if self.area else contextlib.nullcontext():
             yield
 
 
-_ANY_EVENT: Any = TrainingStarted | Wrote | Marked | Note
+_ANY_EVENT: Any = TrainingStarted | Wrote | Marked | Writing | Note

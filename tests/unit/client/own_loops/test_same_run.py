@@ -3,48 +3,15 @@
 A thread completes each snapshot beside the next step, so a kill may go back one step further.
 """
 
-import re
 import shutil
 from pathlib import Path
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from support.trials import ABORTED, KILLED, SCRIPT, leave_on_disk, notes, read
+from support.trials import ABORTED, IMPORTS, KILLED, SCRIPT, check_same_tree, leave_on_disk, notes, read, tree, write
 
-IMPORTS = "import glob, json, os, shutil, signal, sys, tarfile, threading, time, uuid\nfrom pathlib import Path\n"
 SAVE = "torch.save(model[0].bias.tolist(), f'{out}/{epoch}.pt')"
-
-
-def write(script, set_up="", *, top="pass", step="pass", end="pass"):
-    text = SCRIPT.replace("model, optimizer =", f"{IMPORTS}{set_up}\nmodel, optimizer =")
-    text = text.replace("    for step", f"    {top}\n    for step")
-    script.write_text(text.replace("finish(model,", f"        {step}\n    {end}\nfinish(model,"))
-
-
-def tree(home):
-    paths = (path for path in home.rglob("*") if path.name not in ("terminal", "moments"))
-    return sorted(
-        (re.sub(r"[0-9a-f]{10,}", "#", str(path.relative_to(home))), path.read_bytes() if path.is_file() else b"")
-        for path in paths
-    )
-
-
-def check_same_tree(trial, home, script, kills=(13, 7)):
-    """A kill, the end of the job, and a later job under another mount point."""
-    assert trial(plain := home / "plain", script, resumes=False) == 0, read(plain)
-    out = home / "first"
-    assert [trial(out, script, kill_at=moment) for moment in kills] == [KILLED] * len(kills), read(out)
-    assert trial(out, script, ends_job=True) == 0
-    assert trial(out := out.rename(home / "moved"), script) == 0, read(out)
-    assert tree(out) == tree(plain), read(out)
-    assert read(out, "moments").count("u") <= 12 + 2 * len(kills)
-    assert not [
-        note
-        for note in notes(out)
-        if not re.match("the run keeps|seamark: the output|the training continues|an earlier run", note)
-    ]
-
 
 SET_UPS = {
     "new": "os.makedirs(out := 'out')",

@@ -1,0 +1,50 @@
+"""Tells `Writers` about the files that SQLite and h5py open, which are often closed again before the next snapshot."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from typing import Any
+
+from seamark._base.after_import import AfterImport
+from seamark._base.patching import patch
+from seamark._base.user_code import has_hooks
+from seamark.integrations.runs.file_hooks import path_of_script
+from seamark.integrations.runs.run import RUN
+
+
+def install() -> None:
+    """Patches ``sqlite3.connect`` and ``h5py.File`` when the script imports them."""
+    AfterImport("sqlite3", _patch_sqlite).install()
+    AfterImport("h5py", _patch_h5py).install()
+
+
+def _patch_sqlite() -> None:
+    original = (module := sys.modules["sqlite3"]).connect
+
+    def connect(*arguments: Any, **named: Any) -> Any:
+        given = arguments[0] if arguments else named.get("database")
+        # The database of a library, such as an Optuna study, also has other runs.
+        is_file = has_hooks(sys._getframe(1).f_code.co_filename) and not str(given).startswith((":memory:", "file:"))
+        if is_file and given and (path := path_of_script(given)):
+            RUN.outputs.writers.before_update(path, "database", empties=False)
+        else:
+            RUN.outputs.writers.ignore(str(given).partition("?")[0])
+        return original(*arguments, **named)
+
+    patch(module, "connect", connect)
+
+
+def _patch_h5py() -> None:
+    # Python also imports a directory of data that has the name of the library.
+    with contextlib.suppress(AttributeError):
+        kind = sys.modules["h5py"].File
+        original = kind.__init__
+
+        def open_file(file: Any, name: Any, mode: Any = "r", *more: Any, **named: Any) -> None:
+            if mode not in ("r", None) and isinstance(name, str | os.PathLike) and (path := path_of_script(name)):
+                RUN.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
+            original(file, name, mode, *more, **named)
+
+        patch(kind, "__init__", open_file)

@@ -1,0 +1,230 @@
+"""A resume destroys no output: it continues a file, or keeps both parts and says so. One rank, without daemons."""
+
+import contextlib
+import gzip
+import json
+import sqlite3
+
+import pytest
+
+from support.trials import KILLED, check_same_tree, leave_on_disk, notes, read, tree, write
+
+# The forward pass is a moment for a kill, between a step's write and the next snapshot.
+MOMENT = "torch.no_grad()(model[0])(torch.ones(4))"
+OUT = "import gzip, numpy, sqlite3, zipfile\nos.mkdir('out')\n"
+
+
+def said(out, *words):
+    return any(all(word in note for word in words) for note in notes(out))
+
+
+def rows(path):
+    return [number for (number,) in sqlite3.connect(path).execute("select n from t")]
+
+
+def killed_once(trial, out, script, kill_at=18, **order):
+    assert [trial(out, script, kill_at=kill_at, **order), trial(out, script, **order)] == [KILLED, 0], read(out)
+    assert not list(out.glob("_seamark*"))
+
+
+@pytest.mark.parametrize(
+    ("set_up", "step"),
+    [
+        ("a = numpy.memmap('a.dat', float, 'w+', shape=4)", "a[step] += total"),
+        ("a = numpy.lib.format.open_memmap('a.npy', 'w+', float, (4,))", "a[step] += total"),
+        ("Path('h').write_text('[]')", "h = json.load(open('h')); Path('h').write_text(json.dumps([*h, total]))"),
+        ("", "open('out/a.z', 'ab').close(); gzip.GzipFile('out/a.z', 'ab', mtime=0).write(b'%f' % total)"),
+        ("log = open('a.bin', 'ab', 0)", "log.write(b'%f' % total)"),
+        ("", "Path(f'out/{len(os.listdir(\"out\"))}.bin').write_bytes(100 * b'%f' % (100 * (total,)))"),
+    ],
+    ids=["memmap", "npy", "history", "appended gzip", "appended bytes", "numbered by a listing"],
+)
+def test_repeated_steps_see_the_files_that_they_saw_first(trial, tmp_path, script, set_up, step):
+    write(script, OUT + set_up, step=f"{step}; {MOMENT}")
+    check_same_tree(trial, tmp_path, script, (15, 9))
+
+
+@pytest.mark.parametrize(
+    ("path", "set_up", "variables"),
+    [
+        ("a.db", "os.path.exists('a.db') and os.remove('a.db')", {}),
+        ("out/a.db", "", {}),
+        ("out/a.db", "sqlite3.connect('out/a.db').execute('pragma journal_mode=wal')", {}),
+        ("a.db", "", {"SEAMARK_OWN_FILES": "1"}),
+    ],
+    ids=["removed at the start", "in its directory", "with a write-ahead log", "by the setting"],
+)
+def test_a_database_of_the_run_has_each_step_once(trial, tmp_path, script, path, set_up, variables):
+    set_up += f"\ndb = sqlite3.connect('{path}', isolation_level=None); db.execute('create table t (n primary key)')"
+    write(script, OUT + set_up, step=f"db.execute('insert into t values (?)', (4 * epoch + step,)); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script, variables=variables)
+    assert rows(out / path) == list(range(12))
+    assert not said(out, "a.db")
+
+
+def test_a_database_that_other_jobs_may_share_keeps_their_rows(trial, tmp_path, script):
+    set_up = "db = sqlite3.connect('all.db', isolation_level=None); db.execute('create table if not exists t (n)')"
+    write(script, OUT + set_up, step=f"db.execute('insert into t values (1)'); {MOMENT}")
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=18) == KILLED
+    sqlite3.connect(out / "all.db", isolation_level=None).execute("insert into t values (2)")
+    assert trial(out, script) == 0
+    assert 2 in rows(out / "all.db")
+    assert said(out, "can't take all.db back", "SEAMARK_OWN_FILES=1")
+
+
+def test_a_setup_that_fails_at_its_earlier_database_is_told_a_cure_that_works(trial, tmp_path, script):
+    set_up = "db = sqlite3.connect('a.db', isolation_level=None); db.execute('create table t (n)')"
+    write(script, OUT + set_up, step=f"db.execute('insert into t values (?)', (4 * epoch + step,)); {MOMENT}")
+    out = tmp_path / "run"
+    assert [trial(out, script, kill_at=18), trial(out, script)] == [KILLED, 1]
+    assert said(out, "has found its earlier a.db", "SEAMARK_OWN_FILES=1")
+    assert trial(out, script, variables={"SEAMARK_OWN_FILES": "1"}) == 0, read(out)
+    assert rows(out / "a.db") == list(range(12))
+
+
+def test_uncommitted_rows_are_named(trial, tmp_path, script):
+    set_up = "db = sqlite3.connect('out/a.db'); db.execute('create table t (n)')"
+    write(script, OUT + set_up, step=f"db.execute('insert into t values (1)'); {MOMENT}", end="db.commit()")
+    killed_once(trial, out := tmp_path / "run", script)
+    assert said(out, "out/a.db", "open transactions")
+
+
+def test_a_large_array_keeps_its_latest_content_and_is_named(trial, tmp_path, script):
+    set_up = "a = numpy.memmap('a.dat', 'u1', 'w+', shape=5 << 20)"
+    write(script, OUT + set_up, step=f"a[4 * epoch + step] = 1; a.flush(); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script)
+    assert (out / "a.dat").read_bytes()[:13] == 12 * b"\1" + b"\0"
+    assert said(out, "training changes a.dat in place")
+
+
+def test_a_dataset_that_is_opened_for_writing_and_only_read_is_left_alone(trial, tmp_path, script):
+    (data := tmp_path / "data").write_bytes(bytes(64))
+    write(script, OUT + f"a, b = numpy.memmap('{data}'), open('{data}', 'r+b')", step="total += a[step]")
+    check_same_tree(trial, tmp_path, script)
+
+
+NUMBERS = "print(4 * epoch + step, file=log, flush=True)"
+
+
+def lines_of(path):
+    """An earlier part lacks its footer."""
+    found = []
+    with gzip.open(path) as file, pytest.raises(EOFError) if "before" in path.name else contextlib.nullcontext():
+        found.extend(map(int, file))
+    return found
+
+
+@pytest.mark.parametrize("mode", ["wt", "at"])
+def test_both_parts_of_a_stream_are_kept_and_named(trial, tmp_path, script, mode):
+    write(
+        script, OUT + f"log = gzip.open('a.gz', '{mode}')", step=f"{NUMBERS}; {MOMENT}", end="epoch < 2 or log.close()"
+    )
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=18) == KILLED
+    assert said(out, "keeps a.gz open")
+    assert trial(out, script) == 0
+    (earlier,) = out.glob("a.gz.before-step-*")
+    step = int(earlier.name.rpartition("-")[2])
+    assert (lines_of(earlier), lines_of(out / "a.gz")) == (list(range(6)), list(range(step, 12)))
+    assert said(out, earlier.name)
+
+
+def test_a_stream_of_compiled_code_is_found_by_its_descriptor(trial, tmp_path, script):
+    set_up = "import ctypes; libc = ctypes.CDLL(None); log = libc.creat(b'native', 0o644)"
+    write(script, set_up, step=f"libc.write(log, b'x', 1); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script)
+    (earlier,) = out.glob("native.before-step-*")
+    assert earlier.read_bytes() == 6 * b"x"
+
+
+def test_a_stream_comes_back_if_the_setup_fails_and_survives_a_kill_in_it(trial, tmp_path, script):
+    fault = "os.environ.get('FAULT') and eval(os.environ['FAULT'])"
+    write(script, OUT + f"log = gzip.open('a.gz', 'wt'); {fault}", step=f"{NUMBERS}; {MOMENT}")
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=18) == KILLED
+    first = (out / "a.gz").read_bytes()
+    assert trial(out, script, variables={"FAULT": "1 / 0"}) == 1
+    assert (out / "a.gz").read_bytes() == first
+    assert trial(out, script, variables={"FAULT": "os.kill(os.getpid(), 9)"}) == KILLED
+    assert trial(out, script) == 0
+    assert [path.read_bytes() for path in out.glob("a.gz.*")] == [first]
+
+
+def test_the_finished_stream_of_an_earlier_loop_stays_whole(trial, tmp_path, script):
+    script.write_text(
+        "import gzip, torch\nfrom parts import build, update\n"
+        "for fold in range(2):\n"
+        "    model, optimizer = build()\n"
+        "    with gzip.open(f'{fold}.gz', 'wt') as log:\n"
+        "        for step in range(4):\n"
+        "            update(optimizer, model(torch.randn(4, 4)).square().mean())\n"
+        "            print(step, file=log, flush=True)\n"
+    )
+    killed_once(trial, out := tmp_path / "run", script, kill_at=14)
+    assert lines_of(out / "0.gz") == list(range(4))
+    assert not list(out.glob("0.gz.*"))
+
+
+def test_closed_event_files_stay(trial, tmp_path, script):
+    set_up = "from torch.utils.tensorboard import SummaryWriter"
+    write(script, set_up, end="w = SummaryWriter('board'); w.add_scalar('held_out', total, epoch); w.close()")
+    killed_once(trial, out := tmp_path / "run", script, kill_at=21)
+    assert sum(path.read_bytes().count(b"held_out") for path in out.glob("board/*")) == 3
+
+
+def test_lines_that_the_run_does_not_write_again_are_kept_and_named(trial, tmp_path, script):
+    step = f"'ONCE' in os.environ and (epoch, step) == (2, 3) and print('once', file=log, flush=True); {MOMENT}"
+    write(script, "log = open('log.txt', 'w')", step=step)
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=36, variables={"ONCE": "1"}) == KILLED
+    assert trial(out, script) == 0
+    (kept,) = out.glob("log.txt.before-step-*")
+    assert (kept.read_text(), read(out, "log.txt")) == ("once\n", "")
+    assert said(out, "has not written again", kept.name)
+
+
+def test_a_file_that_is_rewritten_from_a_lost_object_keeps_its_earlier_rows(trial, tmp_path, script):
+    step = f"rows.append(total); Path('a.json').write_text(json.dumps(rows)); {MOMENT}"
+    write(script, "rows = []", step=step)
+    killed_once(trial, out := tmp_path / "run", script, kill_at=24, variables={"SEAMARK_LEAVE_OUT": "rows"})
+    (kept,) = out.glob("a.json.before-step-*")
+    assert len(json.loads(kept.read_text())) == 8
+    assert said(out, "without its earlier content", kept.name)
+
+
+def test_a_repeated_step_that_reads_a_later_checkpoint_is_named(trial, tmp_path, script):
+    write(script, "torch.save(0, 'a.pt')", step=f"torch.load('a.pt'); torch.save(total, 'a.pt'); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script, rare=True)
+    assert said(out, "a repeated step has read a.pt")
+
+
+SAVES = """
+def save(epoch):
+    torch.save(epoch, f'{epoch}.tmp')
+    has_begun.set()
+    if epoch == 0 and 'STUCK' in os.environ:
+        time.sleep(1000)
+    os.rename(f'{epoch}.tmp', f'{epoch}.pt')
+has_begun = threading.Event()
+"""
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_only_a_write_that_a_thread_has_not_finished_is_named(trial, tmp_path, script, is_stuck):
+    start = "(t := threading.Thread(target=save, args=(epoch,))).start(); has_begun.wait()"
+    write(script, SAVES, end=f"{start}; 'STUCK' in os.environ or t.join()")
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=13, variables={"STUCK": "1"} if is_stuck else {}) == KILLED
+    assert trial(out, script) == 0
+    assert said(out, "a thread of the script was writing 0.tmp") == is_stuck
+    assert said(out, "a thread") == is_stuck
+
+
+def test_a_later_job_restores_an_array_from_the_checkpoint(trial, tmp_path, script):
+    write(script, OUT + "a = numpy.memmap('a.dat', float, 'w+', shape=4)", step="a[step] += total")
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    leave_on_disk(trial, out := tmp_path / "run", script)
+    (out / "a.dat").unlink()
+    assert trial(out, script) == 0
+    assert tree(out) == tree(plain)
