@@ -273,6 +273,7 @@ def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **na
         return memfd_create("discarded")
     is_new, descriptor = not os.path.lexists(real), original(path, flags, *more, **named)
     RUN.outputs.add(real, "text", is_new=is_new)
+    RUN.outputs.writers.streams.note_descriptor(real)
     return descriptor
 
 

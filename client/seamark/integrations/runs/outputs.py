@@ -407,6 +407,7 @@ class Outputs:
         """Notes that the script removes, renames or replaces ``path``."""
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)
+        self.writers.rewrites.before_leaving(path)
 
     def before_removal(self, path: str) -> bool:
         """Records that the script removes ``path``, and returns whether to skip the removal.

@@ -28,10 +28,14 @@ class Rewrites:
 
     def before_write(self, path: str) -> None:
         """Notes that a step is about to rewrite ``path``."""
-        if path in self._opened:
-            self._compare(path)
+        self.before_leaving(path)
         if path in self._sizes or len(self._opened) < MOST_FILES:
             self._opened.add(path)
+
+    def before_leaving(self, path: str) -> None:
+        """Notes that the script is about to replace, rename or remove what it has written to ``path``."""
+        if path in self._opened:
+            self._compare(path)
 
     def at_snapshot(self, held: Collection[str]) -> dict[str, int]:
         """Returns the sizes of the files that have grown, and never shrunk. The ``held`` ones are still open."""

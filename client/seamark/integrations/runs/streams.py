@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -27,8 +28,9 @@ class Streams:
     """Follows the streams of this process."""
 
     def __init__(self, writings: Writings, aside: Aside) -> None:
-        self._writings, self._aside = writings, aside
+        self._writings, self._aside, self._started_at = writings, aside, time.time()
         self._open, self._told = set[str](), set[int]()
+        self._raw_sizes: dict[str, int | None] = {}
         self._seen: dict[str, bool] = {}
         """The files that the hooks have seen opened, and whether the run has created or emptied them."""
 
@@ -38,6 +40,11 @@ class Streams:
             self.forget_closed(open_for_writing())
         self._seen[path] = self._seen.get(path) or empties or not os.path.lexists(path)
 
+    def note_descriptor(self, path: str) -> None:
+        """Notes a call of ``os.open``. A script may leak such a descriptor, so it is a stream only if it grows."""
+        if len(self._raw_sizes) < MOST_SEEN:
+            self._raw_sizes[path] = None
+
     def has_seen(self, path: str) -> bool:
         """Whether `before_open` was called for a file that may still be open."""
         return path in self._seen
@@ -45,18 +52,17 @@ class Streams:
     def forget_closed(self, held: Collection[str]) -> None:
         """Forgets the calls of `before_open` whose files are not among the ``held`` ones."""
         self._seen = {path: is_own for path, is_own in self._seen.copy().items() if path in held}
+        self._raw_sizes = {path: size for path, size in self._raw_sizes.copy().items() if path in held}
 
     def follow(self, held: Mapping[str, int], stage: int, trains_since: float, *, in_setup: bool = False) -> list[str]:
         """Records which of the ``held`` files, given with their flags, are streams, and returns these."""
-        found = set()
-        for path, flags in held.items():
-            is_own = self._seen.get(path) or flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY
+        found = self._open & held.keys()
+        for path in held.keys() - found:
+            is_own = self._seen.get(path) or held[path] & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY
             with contextlib.suppress(OSError):
-                # Many libraries open a dataset for writing by default, and never change it.
-                if path in self._open or (os.path.isfile(path) and (is_own or os.path.getmtime(path) > trains_since)):
+                if os.path.isfile(path) and self._is_written(path, trains_since, is_own=is_own):
                     found.add(path)
-                    if path not in self._open:
-                        self._writings.begin(path, stage, is_own=is_own, in_setup=in_setup)
+                    self._writings.begin(path, stage, is_own=is_own, in_setup=in_setup)
         for path in self._open - found:
             self._writings.end(path)
         self._open = found
@@ -111,6 +117,15 @@ class Streams:
                 f"{some(parts, ', ')}. These may lack their end, or have some of the steps that are repeated now",
                 tuple(parts),
             )
+
+    def _is_written(self, path: str, trains_since: float, *, is_own: bool) -> bool:
+        """Whether training writes an open file. Many libraries open a dataset for writing, and never change it."""
+        if path in self._raw_sizes:
+            before, self._raw_sizes[path] = self._raw_sizes[path], os.path.getsize(path)
+            return before not in (None, self._raw_sizes[path])
+        # Compiled code may keep all changes in memory, and only its time shows that it has created the file.
+        since = trains_since if path in self._seen else self._started_at
+        return is_own or path in self._writings.earlier or os.path.getmtime(path) > since
 
     def _completed(self, path: str) -> None:
         if path in self._open:

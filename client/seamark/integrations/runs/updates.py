@@ -32,7 +32,7 @@ Access = Literal["mapped", "database", "reopened"]
 
 
 @dataclass
-class _File:
+class _UpdatedFile:
     """A file that may change in place.
 
     Attributes:
@@ -46,12 +46,12 @@ class _File:
     version: tuple[int, float] = (0, 0.0)
 
 
-class Updates:
+class FileUpdates:
     """Follows the files that this process changes in place."""
 
     def __init__(self, writings: Writings, aside: Aside) -> None:
         self._writings, self._aside = writings, aside
-        self._files: dict[str, _File] = {}
+        self._files: dict[str, _UpdatedFile] = {}
         self._owns_new = os.environ.get(OWN_FILES, "0") not in ("", "0")
         self._new = {path for path, each in writings.earlier.items() if each.is_new}
         self._own = {path for path, each in writings.earlier.items() if each.is_own}
@@ -64,7 +64,7 @@ class Updates:
         if (is_new or not os.path.lexists(path)) and len(self._new) < MOST_NEW:
             self._new.add(path)
             is_own |= self._owns_new
-        self._files[path] = file = self._files.pop(path, None) or _File(access, is_own or path in self._own)
+        self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or path in self._own)
         if reopens_in is not None:
             file.is_reopened = True
             self._record(path, reopens_in)
@@ -133,7 +133,7 @@ class Updates:
         for path, each in self._writings.of_rank().items():
             access: Access = "database" if each.is_database else "reopened"
             if (content := saved.get(path)) is not None:
-                self._files.setdefault(path, _File(access, path in self._own, is_reopened=True))
+                self._files.setdefault(path, _UpdatedFile(access, path in self._own, is_reopened=True))
                 ahead += [path] * (not self._restore(path, access, content))
             elif path in held:
                 # A write to a mapping need not change the file's time.

@@ -21,7 +21,7 @@ from seamark.integrations.runs.record import Event, Kind, RunRecord, Stage
 from seamark.integrations.runs.rewrites import Rewrites
 from seamark.integrations.runs.streams import Streams
 from seamark.integrations.runs.thread_writes import ThreadWrites
-from seamark.integrations.runs.updates import Access, Updates
+from seamark.integrations.runs.updates import Access, FileUpdates
 from seamark.integrations.runs.writings import Writings
 
 if TYPE_CHECKING:
@@ -45,8 +45,8 @@ class Writers:
     ) -> None:
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
-        self.streams, self.updates = Streams(self._of_streams, aside), Updates(self._of_updates, aside)
-        self.threads, self._rewrites = ThreadWrites(Writings(record, earlier, "thread")), Rewrites(aside)
+        self.streams, self.updates = Streams(self._of_streams, aside), FileUpdates(self._of_updates, aside)
+        self.threads, self.rewrites = ThreadWrites(Writings(record, earlier, "thread")), Rewrites(aside)
         self._made = {path for path, each in journal.first.items() if each.is_new}
         self._emptied, self._read_in_steps, self._ignored = set[str](), set[str](), set[str]()
         self._inherited, self._mapped, self._mapped_at = set(open_for_writing()), set[str](), -math.inf
@@ -69,7 +69,7 @@ class Writers:
     def before_write(self, path: str, kind: Kind, *, appends: bool, may_be_log: bool) -> None:
         """Notes that the script opens a file with "w" or "a"."""
         if self._stage.is_training and not appends and kind != "checkpoint":
-            self._rewrites.before_write(path)
+            self.rewrites.before_write(path)
         if path in self._read_in_steps or (appends and not may_be_log):
             self.before_update(path, "reopened", empties=False)
         elif not appends:
@@ -129,7 +129,7 @@ class Writers:
             found["updated_files"] = {portable(path): content for path, content in updated.items()}
         if streams := self.streams.follow(self._may_be_streams(held), self._stage, self._trains_since):
             found["streams"] = list(map(portable, streams))
-        if growing := self._rewrites.at_snapshot(held):
+        if growing := self.rewrites.at_snapshot(held):
             found["growing_files"] = {portable(path): size for path, size in growing.items()}
         self.streams.forget_closed(held)
         self.streams.warn()
@@ -147,7 +147,7 @@ class Writers:
         self.updates.give_back(held)
         contents = {absolute(path): content for path, content in saved.get("updated_files", {}).items()}
         self.updates.resume(contents, snapshot_at, held)
-        self._rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
+        self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
         self.threads.name_unfinished(snapshot_at)
 
     def start_over(self) -> None:
@@ -164,7 +164,7 @@ class Writers:
 
     def finish(self) -> None:
         """Names what is missing at the end of the run."""
-        self._rewrites.finish()
+        self.rewrites.finish()
         self.threads.name_unfinished(math.inf)
 
     def _at_exit(self, pid: int) -> None:
