@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import shutil
 import sys
 import tempfile
@@ -11,7 +12,18 @@ from pathlib import Path
 
 import click
 
-from recipes.choices import CHOICES, COMPATIBLE_PAIRS, PLAIN, covering_seeds, described, is_valid, pairs_in, recipe_of
+from recipes.choices import (
+    CHOICES,
+    COMPATIBLE_PAIRS,
+    PLAIN,
+    covering_seeds,
+    described,
+    is_valid,
+    outputs_of,
+    packages_for,
+    pairs_in,
+    recipe_of,
+)
 from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
@@ -25,17 +37,21 @@ KEPT = CACHE / "recipes"
 @click.argument("words", nargs=-1, metavar="[SEED]... [CHOICE=VALUE]...")
 @click.option("--cover", type=click.IntRange(1), help="Take so many seeds from SEED on, which cover the most pairs.")
 @click.option("--count", type=click.IntRange(1), help="Take so many consecutive seeds from SEED on.")
+@click.option(
+    "--outputs", is_flag=True, help="Also draw two writers of files, and whether each job has an empty machine."
+)
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
 @click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
 @click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
 @click.option("--jobs", type=click.IntRange(1, 32), default=4, show_default=True, help="Scripts that run at a time.")
-def main(words, cover, count, plain, reduces, without_daemons, visible_gpus, show, jobs):
+def main(words, cover, count, outputs, plain, reduces, without_daemons, visible_gpus, show, jobs):
     """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
 
     \b
       scripts/test-recipes.sh 50000 --count 100              100 new scripts
+      scripts/test-recipes.sh 50000 --count 100 --outputs    with gzip, SQLite and so on, and on empty machines
       scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
       scripts/test-recipes.sh 17 trainer=no rollback=short   the script that the seed had in release 0.5.0
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
@@ -49,18 +65,27 @@ def main(words, cover, count, plain, reduces, without_daemons, visible_gpus, sho
         if value not in CHOICES.get(name, ()):
             raise click.UsageError(f"{name}={value} is no choice: take one of {', '.join(CHOICES.get(name, CHOICES))}")
     seeds = covering_seeds(seeds[0], cover) if cover else range(seeds[0], seeds[0] + count) if count else seeds
-    recipes = {seed: PLAIN | given if plain else recipe_of(seed, **given) for seed in seeds}
+    chosen = {seed: outputs_of(seed) | given if outputs else given for seed in seeds}
+    recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}
     if not recipes:
         raise click.UsageError("these choices can't be combined: see the conflicts in tests/recipes/choices.py")
     if show:
         click.echo("\n".join(f"# {described(recipe)}\n{script_of(recipe)}" for recipe in recipes.values()))
         return
+    packages = sorted(set().union(*map(packages_for, recipes.values())))
+    if missing := [name for name in packages if not importlib.util.find_spec(name)]:
+        raise click.UsageError(f"these writers need further packages: .venv/bin/pip install {' '.join(missing)}")
+    has_bucket = any(recipe["machines"] == "bucket" for recipe in recipes.values())
+    if has_bucket and not shutil.which("weed"):
+        raise click.UsageError("machines=bucket needs SeaweedFS: scripts/provision.sh seaweedfs -- COMMAND")
     covered = set().union(*map(pairs_in, recipes.values()))
     click.echo(f"{len(recipes)} scripts cover {len(covered)} of {len(COMPATIBLE_PAIRS)} compatible pairs of choices")
     with (
         tempfile.TemporaryDirectory(prefix="seamark-") as place,
-        started(Path(place), has_daemons=not without_daemons, simulates=not visible_gpus) as runners,
+        started(
+            Path(place), has_daemons=not without_daemons, simulates=not visible_gpus, has_bucket=has_bucket
+        ) as runners,
         ThreadPoolExecutor(jobs) as pool,
     ):
         results = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
@@ -82,7 +107,7 @@ def check(runners, place, recipe, seed, reduces):
             verdict = Verdict("no verdict", str(error).partition("\n")[0])
         if verdict.is_failure and kind in (None, verdict.kind):
             shutil.rmtree(KEPT / str(seed), ignore_errors=True)
-            shutil.copytree(place / str(seed), KEPT / str(seed))
+            shutil.copytree(place / str(seed), KEPT / str(seed), symlinks=True)
         return verdict
 
     kind, detail = verdict = attempt(recipe)

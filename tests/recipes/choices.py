@@ -111,7 +111,16 @@ TABLES = {
     ]
 }
 """By the value of the choice ``trainer``, the choices that its template knows. "no" stands for a custom loop."""
-CHOICES = {"trainer": list(TABLES), "rollback": ["short", "long"]} | {
+_WRITERS = (
+    "no gzip_kept gzip_reopened zip_kept zip_reopened parquet_kept parquet_rewritten hdf5_kept hdf5_reopened memmap "
+    "sqlite history rotating boards samples thread"
+)
+OUTPUTS = {"writer": _WRITERS.split(), "second_writer": _WRITERS.split(), "machines": ["same", "bucket", "directory"]}
+"""The choices that only `outputs_of` draws. Unless ``machines`` is "same", it is all that the next job inherits."""
+PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
+"""What the writers of a format need beyond the extra ``dev``."""
+_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS
+CHOICES = _OF_ALL_TRAINERS | {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
 }
@@ -156,7 +165,7 @@ CONFLICTS = {
 
 
 def _is_known(trainer: str, name: str, value: str) -> bool:
-    return name in ("trainer", "rollback") or value in TABLES[trainer].get(name, [PLAIN[name]])
+    return name in _OF_ALL_TRAINERS or value in TABLES[trainer].get(name, [PLAIN[name]])
 
 
 def is_valid(recipe: Recipe) -> bool:
@@ -179,6 +188,24 @@ def recipe_of(seed: int, **given: str) -> Recipe:
     return long if is_long else recipe | given
 
 
+def outputs_of(seed: int) -> Recipe:
+    """The seed's writers and machines, to give to `recipe_of`, with a failure that puts them to the test."""
+    chance = random.Random(f"{seed} outputs")
+    writer, second_writer = chance.sample(OUTPUTS["writer"], 2)
+    machines = chance.choices(OUTPUTS["machines"], [2, 2, 1])[0]
+    # A restart tests the writers, and only the end of a job leads to another machine.
+    failure = chance.choice(["kill", "kill", "sigterm", "exception" if machines == "same" else "sigterm"])
+    return {"writer": writer, "second_writer": second_writer, "machines": machines, "failure": failure}
+
+
+def writers_in(recipe: Recipe) -> set[str]:
+    return {recipe["writer"], recipe["second_writer"]} - {"no"}
+
+
+def packages_for(recipe: Recipe) -> set[str]:
+    return {package for kind, package in PACKAGES.items() if any(kind in writer for writer in writers_in(recipe))}
+
+
 def _drawn(seed: int, trainer: str) -> Recipe:
     chance, table, recipe = random.Random(seed), TABLES[trainer], {"trainer": trainer}
     # The choices with the most conflicts come first, or some of their values would hardly ever be possible.
@@ -193,7 +220,7 @@ def described(recipe: Recipe) -> str:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    chosen = [each for each in chosen if each[0] != "second_optimizer"]
+    chosen = [each for each in chosen if each[0] != "second_optimizer" and each[0] not in OUTPUTS]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 
 

@@ -16,10 +16,12 @@ import signal
 import socket
 import socketserver
 import sys
+import tempfile
 import time
 import warnings
 from pathlib import Path
 
+import psutil
 import torch._dynamo
 import torch.distributed.fsdp  # noqa: F401
 
@@ -28,7 +30,7 @@ with warnings.catch_warnings():
     for module in sys.argv[2].split(","):
         importlib.import_module(module)
 
-PREEMPTED, ABORTED, RESTARTS = 143, 130, 3
+PREEMPTED, ABORTED, VANISHED, RESTARTS = 143, 130, 137, 3
 
 
 def fork(function, *arguments):
@@ -80,6 +82,11 @@ def run_ranks(ranks, resumes, timeout):
     while len(codes) < ranks and (is_stopped or not any(codes)) and time.monotonic() < end:
         child, status = os.waitpid(-1, os.WNOHANG)
         codes += [os.waitstatus_to_exitcode(status)] * bool(child)
+        if Path("../records/vanish").exists():
+            for process in psutil.Process().children(recursive=True):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+            return VANISHED
         if request.exists():
             request.unlink()
             signal_all(os.kill, signal.SIGTERM)
@@ -102,16 +109,18 @@ def run_job(ranks, timeout):
     os.environ.update({AUTO_RESUME: str(os.getpid()), MEMORY_FD: str(memfd_create(MEMFD_NAME))})
     for restarts in range(1 + RESTARTS):
         os.environ[GENERATION] = str(restarts)
-        if (code := run_ranks(ranks, True, timeout)) in (0, PREEMPTED, ABORTED):
+        if (code := run_ranks(ranks, True, timeout)) in (0, PREEMPTED, ABORTED, VANISHED):
             break
-    if code:
+    if code not in (0, VANISHED):
         save_all(host_memory(), ranks_have_ended=True)
     return code
 
 
 class Order(socketserver.StreamRequestHandler):
     def handle(self):
-        directory, ranks, resumes, timeout = json.loads(self.rfile.readline())
+        directory, ranks, resumes, timeout, variables = json.loads(self.rfile.readline())
+        os.environ.update(variables)
+        tempfile.tempdir = None
         os.chdir(directory)
         sys.path[0] = os.path.abspath("../site-packages")
         for number in (1, 2):

@@ -39,6 +39,8 @@ def _after_update(optimizer, *_):
     weights = (getattr(weight, "_local_tensor", weight) for weight in optimizer.param_groups[0]["params"])
     checksum = zlib.crc32(b"".join(weight.detach().cpu().numpy().tobytes() for weight in weights))
     _append("updates", UPDATE.format(os.getpid(), checksum))
+    if (pace := RECORDS / "pace").exists():
+        time.sleep(float(pace.read_text()))
 
 
 def visit(line):
@@ -53,6 +55,9 @@ def fail(number, kind, *, rank, visit):
     _append("failures", f"{number}\n")
     if kind == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
+    if kind == "vanish":
+        os.mknod(RECORDS / "vanish")
+        os.kill(os.getpid(), signal.SIGSTOP)
     if kind == "exception":
         raise RuntimeError(f"the planned failure {number}")
     from seamark import preemption

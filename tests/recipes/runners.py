@@ -10,15 +10,20 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 from recipes.choices import Recipe
+from recipes.machines import empty_machine
+from seamark._base.environment import CHECKPOINT_DIR
+from support.buckets import seaweedfs
 from support.checkout import ROOT
+from support.spot_machines import vanish
 from support.standalone import Run, wait_for
 from support.suite import suite
 
 TIMEOUT = 240
+PREEMPTED, VANISHED = 143, 137
 PREFIXES = {
     "cpu": ("env", "CUDA_VISIBLE_DEVICES="),
     "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
@@ -42,32 +47,54 @@ class Runners:
         self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
 
     def run_plainly(self, home: Path, recipe: Recipe) -> int:
-        return self._fork(home, recipe, resumes=False)
+        return self._fork(home, recipe, {}, resumes=False)
 
-    def run_job(self, home: Path, recipe: Recipe) -> int:
-        if not self._cluster:
-            return self._fork(home, recipe, resumes=True)
+    def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str) -> int:
+        """With ``checkpoint_dir``, the job runs on an empty machine."""
+        with empty_machine(home, recipe) if checkpoint_dir else nullcontext({}) as variables:
+            try:
+                if not self._cluster:
+                    variables |= {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}
+                    return self._fork(home, recipe, variables, resumes=True)
+                if not checkpoint_dir:
+                    return self._submit(home, recipe, self._cluster.env)
+                env = os.environ | self._variables | variables
+                return self._submit(home, recipe, env, "--standalone", "--checkpoint-dir", checkpoint_dir)
+            finally:
+                for request in ("sigterm", "vanish"):
+                    (home / "records" / request).unlink(missing_ok=True)
+
+    def _submit(self, home: Path, recipe: Recipe, env: dict[str, str], *options: str) -> int:
         path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
         prefix = (*self._prefixes[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
-        options, request = ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume"), home / "records/sigterm"
+        options += ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume")
         # One import for all processes of the job, where the default has one for each rank and each standby.
         modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
         options += ("--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}")
         more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "prefix": prefix, "quiet": False}
-        with closing(Run(home, *options, env=self._cluster.env, **more)) as run:
+        sigterm, loss = home / "records/sigterm", home / "records/vanish"
+        with closing(Run(home, *options, env=env, **more)) as run:
             try:
-                wait_for("the end of the job", lambda: run.process.poll() is not None or request.exists(), TIMEOUT)
-                run.process.terminate()
-                return run.finish(TIMEOUT)
+                wait_for(
+                    "the job", lambda: run.process.poll() is not None or sigterm.exists() or loss.exists(), TIMEOUT
+                )
+                if not loss.exists():
+                    run.process.terminate()
+                # One rank may lose the machine while the job stops.
+                wait_for("the end of the job", lambda: run.process.poll() is not None or loss.exists(), TIMEOUT)
+                if loss.exists():
+                    vanish(env["XDG_STATE_HOME"])
+                    return VANISHED
+                return run.finish()
             finally:
-                request.unlink(missing_ok=True)
                 with (home / "terminal").open("a") as terminal:
                     terminal.write(run.text())
 
-    def _fork(self, home: Path, recipe: Recipe, *, resumes: bool) -> int:
+    def _fork(self, home: Path, recipe: Recipe, variables: dict[str, str], *, resumes: bool) -> int:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
             connection.connect(self._fork_server(recipe["device"], recipe["trainer"]))
-            print(json.dumps([str(home / "work"), ranks_of(recipe), resumes, TIMEOUT]), file=stream, flush=True)
+            order = [str(home / "work"), ranks_of(recipe), resumes, TIMEOUT, variables]
+            print(json.dumps(order), file=stream, flush=True)
             return int(stream.readline())
 
     def _fork_server(self, device: str, trainer: str) -> str:
@@ -85,6 +112,10 @@ class Runners:
 
 
 @contextmanager
-def started(home: Path, *, has_daemons: bool = True, simulates: bool = True) -> Iterator[Runners]:
+def started(
+    home: Path, *, has_daemons: bool = True, simulates: bool = True, has_bucket: bool = False
+) -> Iterator[Runners]:
     with ExitStack() as stack:
+        if has_bucket:
+            stack.enter_context(seaweedfs())
         yield Runners(home, stack, has_daemons=has_daemons, simulates=simulates)

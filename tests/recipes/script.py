@@ -16,8 +16,8 @@ TEMPLATES = jinja2.Environment(
     line_statement_prefix="%",
     undefined=jinja2.StrictUndefined,
 )
-WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful"}
-"""The code of these classes may be compiled, run in a loader's worker, or be called for a snapshot."""
+WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"}
+"""This code may be compiled, run in a thread or in a loader's worker, or be called for a snapshot."""
 
 
 def script_of(recipe: Recipe) -> str:

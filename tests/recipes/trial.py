@@ -11,22 +11,20 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
-from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
-
-from recipes import probe
-from recipes.choices import PLAIN, Recipe, is_valid
+from recipes import machines, probe
+from recipes.choices import PLAIN, Recipe, is_valid, writers_in
 from recipes.rollbacks import Rollback, rollbacks
-from recipes.runners import Runners, ranks_of
+from recipes.runners import PREEMPTED, VANISHED, Runners, ranks_of
 from recipes.script import script_of, statements, with_calls
+from recipes.trees import comparable, is_named, tree_of, unnamed
 
-PREEMPTED = 143
 APPENDED = ("csv", "jsonl", "tensorboard")
-DATES = re.compile(r"(?<![\d.])\d{19}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d")
-DURATIONS = re.compile(r"[_/]runtime|_per_second")
+OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-\d\b")
+"""The paths in templates/writers.py.jinja. A note about one of them may be a true warning."""
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
     r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
+    r"|the files that the run writes below"
 )
 """The notes that only say what Seamark does. The last one follows a failure in the set-up."""
 
@@ -51,7 +49,7 @@ class Verdict(NamedTuple):
 
     @property
     def is_failure(self) -> bool:
-        return self.kind not in ("same", "documented limit")
+        return self.kind not in ("same", "named", "documented limit")
 
 
 def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdict:
@@ -66,9 +64,7 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
     if recipe["rollback"] == "long":
         share = random.Random(f"{seed} slow").uniform(0, 0.15)
         (job / "records/slow-from").write_text(str(int(share * len(_records(plain, "updates-0")))))
-    for _ in range(1 + list(recipe.values()).count("sigterm")):
-        if (code := runners.run_job(job, recipe)) != PREEMPTED:
-            break
+    code = _run_jobs(runners, job, recipe, updates=len(_records(plain, "updates-0")))
     if recipe["split"] == "unseeded":
         _prepare(plain, recipe, visited)
         for rank in range(ranks_of(recipe)):
@@ -78,7 +74,7 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
         # With another split, the script may take other branches.
         assert len(_records(job, "failures-*")) == len(failures), "a planned failure has not happened"
     failure = Verdict("the job fails", f"exit code {code}: {_last_error(job)}")
-    verdict = failure if code else next(_differences(plain, job, recipe), Verdict())
+    verdict = failure if code else max([*_differences(plain, job, recipe), Verdict()], key=lambda each: each.is_failure)
     # Of a failed job, only the reason for its end counts.
     said = re.findall("the run has not finished.*", (job / "terminal").read_text()) if code else _warnings(job)
     for name, limit in LIMITS.items():
@@ -115,8 +111,11 @@ def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
 
 def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     shutil.rmtree(home, ignore_errors=True)
-    for name in ("work", "records", "site-packages"):
+    for name in ("inputs", "records", "site-packages"):
         (home / name).mkdir(parents=True)
+    if recipe["machines"] != "same":
+        (home / "inputs/notes.txt").write_text("Each machine has this file, and no run writes it.\n")
+    shutil.copytree(home / "inputs", home / "work")
     shutil.copy(probe.__file__, home / "site-packages")
     if recipe["place"] == "package":
         (home / "site-packages/trainer.py").write_text(script)
@@ -125,16 +124,34 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     (home / "train.py").write_text(script)
 
 
+def _run_jobs(runners: Runners, job: Path, recipe: Recipe, updates: int) -> int:
+    """Repeats the command after each preemption and each lost machine, and returns the last exit code."""
+    kinds = _failure_kinds(recipe)
+    if machines.vanishes(recipe):
+        (job / "records/pace").write_text(str(machines.TRAINING_SECONDS / updates))
+    with machines.checkpoint_dir(recipe) as checkpoint_dir:
+        for _ in range(1 + kinds.count("sigterm") + kinds.count("vanish")):
+            if (code := runners.run_job(job, recipe, checkpoint_dir)) not in (PREEMPTED, VANISHED):
+                break
+    return code
+
+
+def _failure_kinds(recipe: Recipe) -> list[str]:
+    kinds = [kind for kind in (recipe["failure"], recipe["second_failure"]) if kind != "no"]
+    return ["vanish" if kind == "kill" and machines.vanishes(recipe) else kind for kind in kinds]
+
+
 def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dict[int, str]:
     """By line, the call that fails. Each line draws a lot by its text, so a plainer script mostly keeps the place."""
     calls, texts, earliest = {}, statements(script.replace("self.", "")), 0
-    for number, kind in enumerate(kind for kind in (recipe["failure"], recipe["second_failure"]) if kind != "no"):
+    for number, kind in enumerate(_failure_kinds(recipe)):
         chance = random.Random(f"{seed} {number}")
         share, rank = chance.random(), chance.randrange(2) % ranks_of(recipe)
         lines = _visits(plain, rank)
         last = lines[-1][1]
         # As docs/train/same-run.md says, a job that is stopped before its first step leaves no run.
         needs_run = recipe["output"] != "no" or recipe["handler"] != "no" or recipe["log"] in APPENDED
+        needs_run |= bool(writers_in(recipe))
         first = min(5, last) if kind == "sigterm" and (needs_run or recipe["trainer"] != "no") else 0
         if recipe["rollback"] == "long" and number == 0:
             # The last step has a snapshot.
@@ -156,12 +173,19 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
 
 
 def _differences(plain: Path, job: Path, recipe: Recipe) -> Iterator[Verdict]:
-    for kind, read in (("other result", _results), ("other files", _files)):
-        wanted, found = read(plain), read(job)
-        if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
-            yield Verdict(kind, f"{names[0]} and {len(names) - 1} more")
-    for warning in sorted(_warnings(job) - _warnings(plain)):
-        yield Verdict("warning", warning)
+    wanted, found = _results(plain), _results(job)
+    if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
+        yield Verdict("other result", f"{names[0]} and {len(names) - 1} more")
+    wanted, found, warnings = tree_of(plain), tree_of(job), _warnings(job) - _warnings(plain)
+    # Only a writer that can't be continued, or the loss of a machine, excuses a file.
+    excuses = warnings if recipe["machines"] != "same" else set(filter(OF_WRITERS.search, warnings))
+    if names := unnamed(wanted, found, excuses):
+        yield Verdict("other files", f"{names[0]} and {len(names) - 1} more")
+    elif names := unnamed(wanted, found, ()):
+        yield Verdict("named", ", ".join(names))
+    for warning in sorted(warnings):
+        if not OF_WRITERS.search(warning) and not any(is_named(name, {warning} & excuses) for name in names):
+            yield Verdict("warning", warning)
     wanted, found = (_records(home, "compilations-0") for home in (plain, job))
     if recipe["failure"] == "no" and wanted != found:
         yield Verdict("more compilations", f"{found} instead of {wanted}")
@@ -170,7 +194,8 @@ def _differences(plain: Path, job: Path, recipe: Recipe) -> Iterator[Verdict]:
     repeated = len(_records(job, "updates-0")) - len(_records(plain, "updates-0"))
     if starts > 1 + failures:
         yield Verdict("further restart", _last_error(job))
-    if recipe["snapshots"] == "frequent" and repeated > 3 * failures * (1 if recipe["optimizers"] == "one" else 2):
+    keeps_each_step = recipe["snapshots"] == "frequent" and not machines.vanishes(recipe)
+    if keeps_each_step and repeated > 3 * failures * (1 if recipe["optimizers"] == "one" else 2):
         yield Verdict("lost progress", f"{repeated} updates were repeated")
 
 
@@ -186,37 +211,7 @@ def _visits(home: Path, rank: int) -> list[tuple[int, int]]:
 def _results(home: Path) -> dict[str, str]:
     names = sorted(path.name for path in home.glob("records/results-*"))
     found = {name + key: text for name in names for key, text in json.loads(_records(home, name)[-1]).items()}
-    return _comparable(found, home)
-
-
-def _comparable(digests: dict[str, str], home: Path) -> dict[str, str]:
-    """The digests without what differs between any two runs: durations, dates and the working directory."""
-
-    def general(text: str) -> str:
-        return DATES.sub("TIME", text.replace(str(home), ""))
-
-    return {general(key): general(text) for key, text in digests.items() if not DURATIONS.search(key)}
-
-
-def _files(home: Path) -> dict[str, str]:
-    def content(path: Path) -> object:
-        if files := sorted(path.glob("*.tfevents.*")):
-            events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
-            points = [(event.step, str(event.summary)) for event in events if event.HasField("summary")]
-            return [point for point in points if not DURATIONS.search(point[1])]
-        if path.is_dir():
-            return "a directory"
-        if path.suffix in (".pt", ".pth", ".ckpt"):
-            return torch.load(path, map_location="cpu", weights_only=False)
-        if path.name == "training_args.bin":
-            return "a pickle with the paths and the ranks' addresses"
-        return json.loads(path.read_text()) if path.suffix == ".json" else path.read_bytes().split(b"\n")
-
-    tree = {}
-    for path in sorted((home / "work").rglob("*")):
-        if ".tfevents." not in path.name:
-            tree.setdefault(DATES.sub("TIME", str(path.relative_to(home))), []).append(content(path))
-    return _comparable(probe.digests(tree), home)
+    return comparable(found, home)
 
 
 def _warnings(home: Path) -> set[str]:

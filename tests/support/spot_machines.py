@@ -25,6 +25,16 @@ def result_in(text):
     return re.search(r"RESULT (\w{32})", text)[1]
 
 
+def vanish(home):
+    """Ends all processes of the machine that has its files in this directory."""
+    while processes := descendants_of(home):
+        # No process may react to the end of another.
+        for action in (psutil.Process.suspend, psutil.Process.kill):
+            for process in processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    action(process)
+
+
 class Machine(contextlib.ExitStack):
     """Leaving the block is the loss of the machine. With ``pod``, a scheduler's variables, it is one of several."""
 
@@ -76,10 +86,5 @@ class Machine(contextlib.ExitStack):
 
     def _vanish(self):
         print(re.sub(r"STEP .*\n", "", self.text))
-        while processes := descendants_of(str(self.home)):
-            # No process may react to the end of another.
-            for action in (psutil.Process.suspend, psutil.Process.kill):
-                for process in processes:
-                    with contextlib.suppress(psutil.NoSuchProcess):
-                        action(process)
+        vanish(str(self.home))
         self.job.wait()

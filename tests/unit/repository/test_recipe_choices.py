@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from recipes.choices import TABLES, described, is_valid, recipe_of
+from recipes.choices import OUTPUTS, TABLES, described, is_valid, outputs_of, recipe_of, writers_in
 from recipes.rollbacks import Rollback, rollbacks, summary
 from recipes.script import script_of, statements
 
@@ -62,3 +62,12 @@ def test_rollbacks_are_measured_from_the_repeated_weights(processes, optimizers,
 def test_the_summary_counts_a_script_only_if_one_rollback_is_both_long_and_across_an_event():
     scripts = [[], [Rollback(30), Rollback(2, ("a save",))], [Rollback(10, ("a save",))] * 2, [Rollback(0)]]
     assert summary(scripts).startswith("1 of 4 scripts (25%)")
+
+
+def test_only_the_option_for_outputs_draws_writers_and_machines_and_it_draws_them_all(recipes):
+    assert {recipe[name] for recipe in recipes for name in OUTPUTS} == {"no", "same"}
+    drawn = [recipe_of(seed, **outputs_of(seed)) for seed in SEEDS[:100]]
+    assert all(map(is_valid, drawn))
+    assert {recipe["machines"] for recipe in drawn} == set(OUTPUTS["machines"])
+    assert set().union(*map(writers_in, drawn)) == set(OUTPUTS["writer"]) - {"no"}
+    assert all(statements(script_of(recipe)) for recipe in drawn[:30])

@@ -1,0 +1,92 @@
+"""Reads the files that a run has left by their content, and finds those that differ without a note."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import importlib
+import json
+import re
+import sqlite3
+import zipfile
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import torch
+
+from recipes import probe
+from support.curves import DURATIONS, curves_in
+
+DATES = re.compile(r"(?<![\d.])\d{19}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d(_[\w.-]*\w)?")
+"""A date in a name. transformers puts the name of the host behind it."""
+
+
+def comparable(digests: dict[str, str], home: Path) -> dict[str, str]:
+    """The digests without what differs between any two runs: durations, dates and the working directory."""
+
+    def general(text: str) -> str:
+        return DATES.sub("TIME", text.replace(str(home), ""))
+
+    return {general(key): general(text) for key, text in digests.items() if not DURATIONS.search(key)}
+
+
+def tree_of(home: Path) -> dict[str, list[dict[str, str]]]:
+    """The digests of all below ``home/work``, by path. TensorBoard's files count as the content of their directory."""
+    tree: dict[str, list[dict[str, str]]] = {}
+    for path in sorted((home / "work").rglob("*")):
+        if ".tfevents." not in path.name:
+            try:
+                content = _content(path)
+            except Exception as error:
+                content = f"unreadable in {home.name}: {error!r}"
+            name = DATES.sub("TIME", str(path.relative_to(home / "work")))
+            tree.setdefault(name, []).append(comparable(probe.digests(content), home))
+    return tree
+
+
+def _content(path: Path) -> object:
+    if path.is_dir():
+        return curves_in(path) if any(path.glob("*.tfevents.*")) else "a directory"
+    if path.name == "training_args.bin":
+        return "a pickle with the paths and the ranks' addresses"
+    match path.suffix:
+        case ".pt" | ".pth" | ".ckpt":
+            return torch.load(path, map_location="cpu", weights_only=False)
+        case ".json":
+            return json.loads(path.read_text())
+        case ".gz":
+            return gzip.decompress(path.read_bytes()).split(b"\n")
+        case ".zip":
+            with zipfile.ZipFile(path) as archive:
+                return [(entry.filename, archive.read(entry)) for entry in archive.infolist()]
+        case ".parquet":
+            return importlib.import_module("pyarrow.parquet").ParquetFile(path).read().to_pylist()
+        case ".h5":
+            with importlib.import_module("h5py").File(path) as file:
+                return {name: array[:] for name, array in file.items()}
+        case ".db":
+            with contextlib.closing(sqlite3.connect(path)) as database:
+                return list(database.iterdump())
+    return path.read_bytes().split(b"\n")
+
+
+def is_named(path: str, notes: Iterable[str]) -> bool:
+    """Whether a note has this path, or that of one of TensorBoard's files in it."""
+    pattern = rf"(?<![\w.-]){re.escape(path)}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
+    return any(re.search(pattern, DATES.sub("TIME", note)) for note in notes)
+
+
+def unnamed(wanted: dict[str, object], found: dict[str, object], notes: Collection[str]) -> list[str]:
+    """The paths that differ, are missing or are extra, and that no note names.
+
+    The name of a directory that only one tree has stands for all in it, and so do the names of all in it.
+    """
+    one_sided = wanted.keys() ^ found.keys()
+    differing = [path for path in wanted | found if wanted.get(path) != found.get(path)]
+    parents = {path: one_sided.intersection(map(str, Path(path).parents)) for path in differing}
+    return [
+        path
+        for path in differing
+        if not any(is_named(each, notes) for each in (path, *parents[path]))
+        and not any(path in above for above in parents.values())
+    ]
