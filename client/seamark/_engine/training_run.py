@@ -28,6 +28,7 @@ from typing import Any, NamedTuple, NoReturn
 from seamark._base.environment import RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
+from seamark._engine.final_state import write_apart
 from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
 from seamark._engine.save_schedule import EverySeconds, SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
@@ -99,6 +100,7 @@ class TrainingRun:
         saved_step: the step of the latest checkpoint that has begun, or at which this attempt started.
         updates_before: ``UPDATES.count`` at the start of the latest step.
         guard, snapshots: check and snapshot the state. They exist from `restore` until the run is closed.
+        shards: each rank's coordinates in the device mesh, available after `restore`.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
         has_records: whether a step of this attempt had anything to record for the check of a resume.
@@ -225,7 +227,7 @@ class TrainingRun:
 
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
         """Creates the storage backends and returns them in read order: memory first, then disk."""
-        memory = self.training.memory
+        memory, self.shards = self.training.memory, shards
         self._disk = disk = DiskStorage(self._directory, self.call, shards, memory) if self._directory else None
         self._memory = MemoryStorage(memory, self.call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
@@ -495,6 +497,12 @@ class TrainingRun:
             self._disk.postpone(self.step, snapshot)
         else:
             self.stop(state)
+
+    def write_apart(self, location: str, step: int, state: TrackedState) -> str:
+        """Checkpoints the objects of a loop that has ended, without a position to resume from. Returns any error."""
+        if self.snapshots.voting:
+            self.snapshots.voting.result()
+        return write_apart(location, self.training.job, self.call, self.shards, step, state.packed())
 
     def _take_snapshot(self, state: TrackedState) -> None:
         note_debugger_quit(False)

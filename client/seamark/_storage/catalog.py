@@ -23,7 +23,7 @@ from seamark._storage.memory.index import state_of
 from seamark.checkpointing.marks import CheckpointError
 
 OF_A_SAVE = re.compile(r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|(step|snapshot)_\d+\..*\.json")
-OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|.*\.removed)|(loop|trainer|training)-\d+$")
+OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|.*\.removed)|(loop|trainer|training|final)-\d+$")
 DEEPEST, MOST_FOLDERS = 2, 200
 """Limits on searching the user's own folders: the maximum depth, and the maximum number of subfolders of each."""
 

@@ -1,4 +1,4 @@
-"""``seamark checkpoints``: lists and exports saved steps, without daemons or the script."""
+"""``seamark checkpoints``: reads and deletes what runs have saved, without daemons or the script."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from rich.text import Text
 from seamark._base import urls
 from seamark._base.shortening import listed
 from seamark.checkpointing.marks import CheckpointError
+from seamark.integrations.runs import directory, finished
 from seamark.integrations.runs.record import TrainingStarted, only, read_events
+from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
 from seamarkd.remote.errors import CommandError
@@ -37,7 +39,7 @@ LINE_EVERY = 10.0
 
 @click.group()
 def checkpoints() -> None:
-    """Lists the saved steps in a directory or a bucket, and exports their weights.
+    """Lists the runs in a directory or a bucket, exports their weights, downloads their files, and deletes them.
 
     \b
     Examples:
@@ -45,6 +47,8 @@ def checkpoints() -> None:
       seamark checkpoints list --verify .             also reads all data, and compares its checksums
       seamark checkpoints export s3://bucket/run model/      safetensors, as from_pretrained reads them
       seamark checkpoints export --step 1200 . weights.pt    a state_dict for torch.load
+      seamark checkpoints download s3://bucket/run files/    the files that the script has written
+      seamark checkpoints delete s3://bucket/run             a finished run
 
     To resume from an earlier step, add --resume-step N to the job's command (docs/train/buckets.md).
     """
@@ -58,21 +62,32 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
     """Shows the runs in LOCATION, with the size and age of each saved step, and whether it is complete."""
     with _explained():
         steps = _steps_in(location)
+        places = dict.fromkeys(
+            [*stored_runs.runs_in(location), *(stored_runs.run_of(each.directory) for each in steps)]
+        )
+        runs = {place: stored_runs.read_run(place) for place in places if place}
         damages = {saved: _damage_of(saved) for saved in steps if verifies and saved.is_complete}
     if as_json:
         rows = [saved._asdict() | ({"damage": damages[saved]} if saved in damages else {}) for saved in steps]
+        for row in rows:
+            row["is_finished"] = (run := runs.get(stored_runs.run_of(row["directory"]))) is not None and run.is_finished
         click.echo(printable_json(json.dumps(rows, indent=2)))
-    elif not steps:
+    elif not steps and not any(run.is_finished for run in runs.values()):
         click.echo(printable(_nothing_in(location)))
-    for directory, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
+    for training, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
         table = Table("step", "size", "age", "kind", "state", box=None, padding=(0, 0, 0, 2))
         for saved in own:
             kind = ("emergency" if saved.is_emergency else "checkpoint") + (", pinned" if saved.is_pinned else "")
             state = "DAMAGED" if damages.get(saved) else "verified" if saved in damages else "complete"
             age = duration(max(0.0, time.time() - saved.saved_at))
             table.add_row(str(saved.step), decimal(saved.size), age, kind, state if saved.is_complete else "incomplete")
-        Console().print(Text(printable(urls.relative(directory) + _script_of(directory)), "bold"), soft_wrap=True)
+        Console().print(Text(printable(urls.relative(training) + _script_of(training)), "bold"), soft_wrap=True)
         Console().print(table)
+    for run in [] if as_json else runs.values():
+        files = f"{len(run.files):,} stored files of {decimal(sum(each.size for each in run.files))}"
+        if run.is_finished or run.outputs:
+            state = "has finished" if run.is_finished else "has not finished"
+            click.echo(printable(f"{urls.relative(run.directory)} {state}" + f", and has {files}" * bool(run.outputs)))
     for damage in filter(None, damages.values()):
         click.echo(printable(f"seamark: {damage}"), err=True)
     return FAILED if any(damages.values()) else SUCCEEDED
@@ -121,6 +136,53 @@ def export(location: str, output: Path, step: int | None, name: str | None, shar
     return SUCCEEDED
 
 
+@checkpoints.command()
+@click.argument("location", type=PathOrBucket())
+@click.argument("output", type=LocalPath(path_type=Path))
+def download(location: str, output: Path) -> int:
+    """Copies the files that the run in LOCATION has written to the directory OUTPUT.
+
+    These are the outputs of the finished run, or else of its latest checkpoint (docs/train/outputs.md). No existing
+    file is replaced. The exit code is 1 if a file is left out.
+    """
+    with _explained():
+        run = stored_runs.read_run(_only_run(location))
+        if not run.outputs:
+            raise CheckpointError(f"{urls.relative(run.directory)} has no files: they are where the script wrote them")
+        with _progress("downloading", sum(each.size for each in run.files)) as advance:
+            count, problems = stored_runs.download(run, str(output), advance)
+    for problem in problems:
+        click.echo(printable(f"seamark: {problem}"), err=True)
+    state = "" if run.is_finished else ", which has not finished"
+    click.echo(printable(f"{output}: {count:,} files of {urls.relative(run.directory)}{state}"))
+    return FAILED if problems else SUCCEEDED
+
+
+@checkpoints.command()
+@click.argument("location", type=PathOrBucket())
+@click.option("--unfinished", is_flag=True, help="Delete the run even if it has not finished. End its job first.")
+def delete(location: str, unfinished: bool) -> int:
+    """Deletes the finished run in LOCATION: its checkpoints, and the copies of its files.
+
+    The files that the script has written stay where they are. If LOCATION has several runs, name the directory of one.
+    """
+    with _explained():
+        run = _only_run(location)
+        if not unfinished and not finished.is_finished(run):
+            raise CheckpointError(f"the run in {urls.relative(run)} has not finished: add --unfinished to delete it")
+        directory.delete(run)
+    click.echo(printable(f"deleted {urls.relative(run)}"))
+    return SUCCEEDED
+
+
+def _only_run(location: str) -> str:
+    if len(runs := stored_runs.runs_in(location)) > 1:
+        raise CheckpointError(f"choose one of these runs: {listed(map(urls.relative, runs))}")
+    if not runs:
+        raise CheckpointError(f"{location} has no run of --auto-resume: give the --checkpoint-dir of seamark run")
+    return runs[0]
+
+
 def _steps_in(location: str) -> list[SavedStep]:
     from seamark._storage.catalog import steps_in, trainings_in
 
@@ -141,7 +203,7 @@ def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedSte
 
 
 def _nothing_in(location: str) -> str:
-    return f"{location} has no checkpoint. --auto-resume deletes the checkpoints of a finished run"
+    return f"{location} has no checkpoint. A finished run stays only with --checkpoint-dir or --keep-finished"
 
 
 def _damage_of(saved: SavedStep) -> str:
@@ -155,8 +217,8 @@ def _damage_of(saved: SavedStep) -> str:
     return ""
 
 
-def _script_of(directory: str) -> str:
-    run = directory if os.path.basename(directory).startswith("_seamark") else os.path.dirname(directory)
+def _script_of(place: str) -> str:
+    run = place if os.path.basename(place).startswith("_seamark") else os.path.dirname(place)
     with contextlib.suppress(SystemExit):
         for training in only(TrainingStarted, read_events(run)) if "_seamark" in os.path.basename(run) else ():
             return f" ({training.program})" if training.program else ""

@@ -1,10 +1,11 @@
-"""A script's files follow its run from one machine to the next."""
+"""A script's files follow its run from one machine to the next, and stay with it when it has finished."""
 
 import os
 import subprocess
 import sys
 
 import pytest
+import torch
 
 from support.checkout import PROGRAMS
 from support.spot_machines import Machine, saved_steps
@@ -32,7 +33,7 @@ def undisturbed(tmp_path_factory):
 
 
 @pytest.mark.timeout(600)
-def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbed):
+def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbed, tmp_path):
     with Machine(bucket, script=[SCRIPT]) as machine:
         machine.wait(lambda: any(saved.step > 30 for saved in saved_steps(bucket)))
         assert machine.text.count("the files that the run writes below ./ are copied to s3://") == 1
@@ -45,3 +46,41 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
         assert machine.steps()[0] > 40
         assert outputs_in(machine.home) == undisturbed
         assert not any(words in machine.text for words in ("resumes from step", "twice", "incomplete", "other files"))
+        assert "has finished, and has 35 stored files" in machine.seamark("checkpoints", "list", bucket)
+        machine.seamark("checkpoints", "download", bucket, str(tmp_path / "files"))
+        assert outputs_in(tmp_path / "files") == undisturbed
+        assert sorted(os.listdir(tmp_path / "files")) == sorted(["out", *(n for n in undisturbed if n[0] in "sf")])
+        machine.seamark("checkpoints", "export", bucket, str(tmp_path / "weights.pt"))
+    torch.testing.assert_close(
+        *(torch.load(tmp_path / name) for name in ("weights.pt", "files/final.pt")), rtol=0, atol=0
+    )
+    (final,) = saved_steps(bucket)
+    assert final.step == 300
+    with Machine(bucket, "--skip-if-finished", script=[SCRIPT]) as machine:
+        assert (machine.job.wait(60), machine.steps()) == (0, [])
+    with Machine(bucket, script=[SCRIPT]) as machine:
+        machine.wait(lambda: "This job begins a new one" in machine.text)
+        machine.train(3)
+        machine.preempt()
+        assert machine.steps()[0] == 1
+        assert final in saved_steps(bucket)
+        machine.seamark("checkpoints", "delete", os.path.dirname(final.directory))
+    assert {os.path.dirname(saved.directory) for saved in saved_steps(bucket)} == {
+        f"{os.path.dirname(final.directory)}.2"
+    }
+
+
+@pytest.mark.timeout(400)
+def test_a_job_whose_last_upload_fails_has_not_succeeded_and_the_next_stores_the_end(s3, bucket, monkeypatch):
+    monkeypatch.setenv("STEPS", "20")
+    with Machine(bucket, script=[SCRIPT], ranks=1, every="never") as machine:
+        s3.fault = lambda method, path: 403 if method == "PUT" and "/outputs/" in path else None
+        (machine.home / "hold").unlink()
+        assert machine.job.wait(120) == 3
+        assert "its last upload has failed" in machine.text
+    s3.fault = lambda *_: None
+    with Machine(bucket, "--skip-if-finished", "--no-keep-finished", script=[SCRIPT], ranks=1) as machine:
+        assert machine.job.wait(60) == 64
+    with Machine(bucket, "--skip-if-finished", script=[SCRIPT], ranks=1) as machine:
+        machine.finish()
+        assert "has finished, and has" in machine.seamark("checkpoints", "list", bucket)

@@ -45,7 +45,7 @@ PROBE_BYTES = 32 << 20
 
 _writers: dict[int, Background[None]] = {}
 """The checkpoint writer thread, by process id. It outlives in-process restarts, so writes never overlap."""
-_postponed: dict[int, Callable[[], None]] = {}
+_postponed: dict[int, Callable[[], str]] = {}
 """The write that `DiskStorage.postpone` has prepared, by process id."""
 
 
@@ -66,6 +66,7 @@ class DiskStorage(Storage):
         wanted_step: if set, `read` rolls back to this step.
         has_gone_back: whether `read` has rolled back and `confirm_rollback` is still pending.
         outputs: if set, the script's files are stored with each checkpoint.
+        reports: whether the coordinator is told of each write, as of a checkpoint from which a job can resume.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class DiskStorage(Storage):
         self.wanted_step: int | None = None
         self.has_gone_back = False
         self.outputs: OutputSender | None = None
+        self.reports = True
         self._attempt = ""
         """The id that all ranks have for the most recent checkpoint."""
         # The time is in the host's memory, so that a job with frequent faults saves too.
@@ -203,10 +205,12 @@ class DiskStorage(Storage):
             self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
             directory.add(())
 
-        def write() -> None:
+        def write() -> str:
             self.send_outputs(step)
-            if part and (self._directory.has_manifests or os.path.exists(self._directory.path)):
-                self._write(step, part, snapshot)
+            if not part or not (self._directory.has_manifests or os.path.exists(self._directory.path)):
+                return ""
+            self._write(step, part, snapshot)
+            return self._last[1]
 
         if part or self.outputs:
             _postponed[os.getpid()] = write
@@ -350,6 +354,8 @@ class DiskStorage(Storage):
             self._last = step, str(error) or repr(error)
             if self._directory.streaming.is_cancelled:
                 return
+        if not self.reports:
+            return
         known, failure = sorted(set(parts)), self._last[1] or self._directory.store.doubt
         report_save(
             self._directory.path, step, failure, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
@@ -384,7 +390,7 @@ def wait_for_writes() -> bool:
     return was_busy
 
 
-def write_postponed() -> None:
-    """Writes the checkpoint that `DiskStorage.postpone` prepared in this process, if any."""
-    if write := _postponed.pop(os.getpid(), None):
-        write()
+def write_postponed() -> str:
+    """Writes the checkpoint that `DiskStorage.postpone` prepared in this process, if any. Returns the error, if any."""
+    write = _postponed.pop(os.getpid(), None)
+    return write() if write else ""

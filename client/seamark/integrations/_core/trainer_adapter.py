@@ -20,8 +20,8 @@ objects, call `load` right after `begin` instead. If `begin` raises `Unsupported
 ``lifecycle.give_up``. Install the hooks inside ``attaching()``, and compute the arguments of `begin` inside
 `refused_together`.
 
-Seamark's checkpoints serve only to resume an interrupted job. They are removed when the script finishes, so that the
-same command then trains from scratch, as it does without Seamark.
+Seamark's checkpoints serve only to resume an interrupted job. When the script finishes, they are removed or marked as
+finished, so that the same command then trains from scratch, as it does without Seamark.
 """
 
 from __future__ import annotations
@@ -289,12 +289,15 @@ class TrainerAdapter:
             if not self.has_ended:
                 lifecycle.loop_exhausted()
                 lifecycle.confirm_end()
-            if not self.has_ended and lifecycle.is_stepping:
+            # A restart after the last step has the final state only in memory.
+            is_unsaved = RUN.ending.is_kept and self.run.call.state_source != "disk"
+            if (not self.has_ended or is_unsaved) and lifecycle.is_stepping:
                 self.has_ended, self._position.epoch = True, None
                 with lifecycle.collectives():
                     state.before_snapshot()
                     self.run.keep_until_exit(state)
             self.run.training.mark(self.run.step, has_ended=True)
+            RUN.ending.note_final_state(self.run.step)
         else:
             lifecycle.checkpoint_begins()
         # A training that has turned out to be unsupported has a directory too.

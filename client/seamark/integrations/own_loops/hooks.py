@@ -69,6 +69,7 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
             raise
     if code := RUN.exit_code():
         sys.exit(code)
+    RUN.end_script()
 
 
 def _report_if_outage(error: BaseException) -> None:

@@ -45,6 +45,7 @@ from seamark.integrations.own_loops.cursor import Cursor, does_not_fit_script, m
 from seamark.integrations.own_loops.discovery import Discovery
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level
+from seamark.integrations.own_loops.loop_end import save_final_state
 from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.own_loops.start import Start
@@ -346,6 +347,9 @@ class Tracker:
         elif cursor and level is cursor.outermost:
             self._last_run = self._lifecycle.run if self._lifecycle else self._last_run
             self._backward, self._updates_outside_loops = unseen_updates.BackwardWatch(), 0
+            if RUN.ending.is_kept and self._lifecycle and self._lifecycle.is_stepping:
+                with contained():
+                    save_final_state(self._lifecycle.run, cursor.state, level, has_updated=self._has_updated)
             self._close()
         elif cursor and not is_seeking and self.levels:
             has_break = not level.is_exhausted and ": while" not in name

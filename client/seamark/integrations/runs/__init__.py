@@ -6,6 +6,8 @@ A run starts with the first job of a command and ends when the script finishes. 
 names         pure rules for a run's identity, and for names that contain a time or a number
 record        the stored format of the run's history
 directory     finds, locks and removes the directory that holds the record
+finished      marks a finished run that stays, and chooses the directory of the next
+ending        stores the final checkpoint and the outputs of such a run
 journal       decides which files are outputs, and what setup code sees of them when it runs again
 outputs       applies the journal's rules in one process, and records its writes
 file_hooks    routes the script's file operations to ``outputs``

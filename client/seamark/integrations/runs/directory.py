@@ -22,9 +22,9 @@ from seamark._objects import saves
 from seamark._objects.archive import CHUNKS, Archive
 from seamark._objects.locations import any_store, store_at
 from seamark._worker.notices import tell_user
-from seamark.integrations.runs import stored_records
+from seamark.integrations.runs import finished, stored_records
 from seamark.integrations.runs.fingerprint import Sources
-from seamark.integrations.runs.names import DIRECTORY, checksum
+from seamark.integrations.runs.names import DIRECTORY, absolute, checksum
 from seamark.integrations.runs.record import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
 from seamark.integrations.runs.travel.lists import OUTPUTS
 
@@ -34,12 +34,13 @@ MOST_NEIGHBOURS = 50
 _locks: dict[str, int] = {}
 
 
-def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, discards: bool) -> str:
+def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, discards: bool, continued: str = "") -> str:
     """Locks and returns the directory of the run that this job continues; empty if there is none.
 
     Args:
         name, old_name: the path for this run's identity, and the path that release 0.4.0 used for this command.
         discards: whether to delete what earlier jobs left in the directory.
+        continued: the directory in which this job has trained, and to which it returns even if the run has finished.
 
     Raises:
         RestartAbort: the record is damaged, or a running job has the same run.
@@ -50,8 +51,12 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
             discard(name, record)
         return name if read_events(name) or only(TrainingStarted, record.read()) or saved_at(name) else ""
     parent, identity = os.path.split(name)
+
+    def is_open(path: str) -> bool:
+        return os.path.isdir(path) and (path == continued or not finished.is_finished(path))
+
     paths = dict.fromkeys([name, *sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*"))), old_name])
-    found = {path: _events_in(path, tolerates=discards) for path in paths if os.path.isdir(path)}
+    found = {path: _events_in(path, tolerates=discards) for path in paths if is_open(path)}
     if old_name != name and any(each.identity != identity for each in only(TrainingStarted, found.get(old_name, []))):
         del found[old_name]
 
@@ -80,6 +85,14 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
                 "its own output directory and --checkpoint-dir"
             )
     return ""
+
+
+def in_store(name: str, continued: str) -> str:
+    """Returns the directory that a run called ``name`` has in object storage. In a file system, `find` chooses one."""
+    try:
+        return continued or finished.current(name) if store_at(name) else name
+    except OSError as error:
+        raise RestartAbort(f"it is not known whether the run has a checkpoint: {error}") from None
 
 
 def create(name: str, job: str) -> str:
@@ -152,6 +165,27 @@ def remove(path: str) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
+def delete(path: str) -> None:
+    """Removes a run at the user's request, with the finished states that it has elsewhere. Raises an OSError."""
+    if not store_at(path):
+        with contextlib.suppress(FileNotFoundError), open(os.path.join(path, LOCK), "r+b") as file:
+            if not _is_unlocked(file.fileno(), 1, 0):
+                raise OSError(f"a running job saves its training in {path}: end that job first")
+    # Such a run was kept in its working directory. Only a state that names the run in its own record is the run's.
+    events, roots = _events_in(path, tolerates=True), {".": os.path.dirname(path)}
+    for training in only(TrainingStarted, events):
+        state = absolute(training.directory, roots)
+        if (
+            training.directory[0] != "$"
+            and finished.is_finished(state)
+            and training in _events_in(state, tolerates=True)
+        ):
+            remove(state)
+    remove(path)
+    if exists(path):
+        raise OSError(f"{path} could not be deleted: check its permissions")
+
+
 def remove_finished(path: str, states: list[str]) -> bool:
     """Removes a run that has finished, unless a newer job has taken it over. Returns whether it is gone."""
     try:
@@ -205,7 +239,7 @@ def unused_states(own: str, record: RunRecord) -> Iterator[str]:
     for path in itertools.islice(others, MOST_NEIGHBOURS):
         trainings = only(TrainingStarted, _events_in(path, tolerates=True))
         states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
-        if any(map(saved_at, states)):
+        if any(map(saved_at, states)) and not finished.is_finished(path):
             if store_at(path):
                 yield path
             with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:

@@ -39,4 +39,5 @@ def make_room(path: str, *, has_failed: bool = False) -> bool:
     # Imported only here: the file hooks are installed before the script imports torch.
     from seamark._engine.script_saves import give_way
 
-    return give_way((RUN.record.absolute(each.directory) for each in RUN.trainings), path, has_failed=has_failed)
+    places = [*RUN.ending.final_directories, *(RUN.record.absolute(each.directory) for each in RUN.trainings)]
+    return give_way(places, path, has_failed=has_failed)

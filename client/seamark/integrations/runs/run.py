@@ -30,7 +30,8 @@ from seamark._objects.store import StoreError
 from seamark._worker import launched, preemption, script_handlers
 from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
-from seamark.integrations.runs import directory, names
+from seamark.integrations.runs import directory, finished, names
+from seamark.integrations.runs.ending import ENDED, Ending
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
@@ -41,6 +42,8 @@ from seamark.integrations.runs.travel.of_run import TRAVELS, Travel
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
+PLACE = "directory of the run"
+"""The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
 KILLS = "kills with a leak"
 """The name of the note that has the fields of ``leaks.Kills``."""
 """The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
@@ -59,6 +62,7 @@ class ScriptRun:
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
         travel: restores and sends the outputs; None in a process that is no rank.
+        ending: stores what stays of the run when the script has ended.
         is_refused: whether the job was aborted before its script ran.
     """
 
@@ -77,6 +81,7 @@ class ScriptRun:
         self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
         self._store: Any = None
         self.travel: Travel | None = None
+        self.ending = Ending()
 
     # --- the start -----------------------------------------------------------------------------------------
 
@@ -104,6 +109,7 @@ class ScriptRun:
             os.environ[LOOPS_DIRECTORY] = os.path.join(urls.real(os.environ.get(CHECKPOINT_DIR, "")), both)
         parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
         self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
+        self.ending = Ending(is_kept=finished.is_kept(os.environ))
         roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
         self.record = RunRecord(roots | {".": os.getcwd()})
         if command[0] != "seamark.program":
@@ -135,8 +141,15 @@ class ScriptRun:
         self.record = record = RunRecord(self.record.roots, program, memory, area)
         in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
         discards = FROM_SCRATCH in os.environ and not in_memory
-        found = directory.find(name, old_name, record, self.sources, discards=discards) if number else ""
-        self.directory, self.identity, record.places = found or name, os.path.basename(name), [found] * bool(found)
+        noted = (note.value for note in only(Note, record.read()) if note.name == PLACE)
+        continued = next((os.path.join(os.path.dirname(name), each) for each in noted), "")
+        self.identity, found = os.path.basename(name), ""
+        if number:
+            has_old_name, first = old_name != name, name
+            name = directory.in_store(name, continued)
+            old_name = old_name if has_old_name and name == first else name
+            found = directory.find(name, old_name, record, self.sources, discards=discards, continued=continued)
+        self.directory, record.places = found or name, [found] * bool(found)
         events = [*(record.read_index(found) if found else ()), *record.read()]
         trainings = only(TrainingStarted, events)
         if (
@@ -272,6 +285,8 @@ class ScriptRun:
     def add_training(self, training: TrainingStarted, directory: str) -> None:
         """Adds a training loop that this process has reached. ``directory`` is the run's directory on rank 0."""
         self.directory = directory
+        if self.pid and not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
+            self.record.add(Note(PLACE, os.path.basename(directory)), uploads=False)
         if self.pid:
             self.trainings.append(training)
 
@@ -342,14 +357,24 @@ class ScriptRun:
         if self.notes.get(KILLS):
             self.note(KILLS, value=False)
 
+    @property
+    def _has_finished(self) -> bool:
+        is_stopped = self.is_in_custom_loop or preemption.has_sigterm() or is_job_interrupted()
+        return self.pid == os.getpid() and not self.is_unfinished and not is_stopped
+
+    def end_script(self) -> None:
+        """Writes the final state of a run that stays. Call it before Python exits, when no thread can be started."""
+        if self._has_finished and self.trainings and self.ending.is_kept:
+            if self.travel:
+                self.travel.has_ended = True
+            self.ending.write_final_state()
+
     def finish(self) -> None:
         """Cleans up a finished run at exit.
 
-        The last rank removes the run's record and states, so that the same command then trains from scratch.
+        The last rank marks the run as finished, or removes it. Either way, the same command then trains from scratch.
         """
-        if self.pid != os.getpid() or self.is_unfinished or self.is_in_custom_loop or preemption.has_sigterm():
-            return
-        if is_job_interrupted():
+        if not self._has_finished:
             return
         self._keeps_state, self.outputs.is_on = True, False
         if self.travel:
@@ -365,22 +390,29 @@ class ScriptRun:
             return
         self.outputs.finish(is_last_rank=False)
         self._cancel_save()
+        if self.ending.is_kept:
+            self.ending.store_own_part(self.directory, self.record, self.travel)
         self.record.wait_for_uploads()
         self.record.add(Note(FINISHED, links), uploads=False)
         if has_peers():
             self.record.flush(syncs=True)
         # In Lightning, rank 0 has started the others, and they may be killed when it exits.
         end = time.monotonic() + EXIT_PATIENCE
-        while len(finished := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
+        while len(done := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
             if not self._may_start_ranks:
                 return
+            if len(self._present(ENDED)) > len(done):
+                # That rank is uploading, and ends the job if that fails.
+                end = time.monotonic() + EXIT_PATIENCE
             if time.monotonic() > end:
                 break
             time.sleep(0.05)
         self.outputs.finish(is_last_rank=True)
         earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
-        self.remove_links([*earlier, *(path for note in finished for path in note.value)])
+        self.remove_links([*earlier, *(path for note in done for path in note.value)])
         states = [self.record.absolute(each.directory) for each in self.trainings]
+        if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
+            return
         for path in states if directory.remove_finished(self.directory, states) else ():
             report_found(path, None)
 

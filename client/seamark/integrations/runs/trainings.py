@@ -21,7 +21,7 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs import directory, loggers, names
+from seamark.integrations.runs import directory, finished, loggers, names
 from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark.integrations.runs.leaks import escape_leak
 from seamark.integrations.runs.outputs import RESUMED
@@ -256,6 +256,7 @@ class RecordedTraining(LoopRecord):
             self.note(RESUMED, step)
         if saved is None and self._event.number == own_rank() == 0:
             with contextlib.suppress(OSError):
+                _name_finished(f"{os.path.dirname(RUN.directory)}/{RUN.identity}")
                 _name_unused(directory.unused_states(RUN.directory, self._record))
 
     def _of_trainer(self, of_run: str, number: int, output: str, name: str, is_first: bool) -> str:
@@ -265,12 +266,15 @@ class RecordedTraining(LoopRecord):
         usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
         if urls.is_url(usual) and RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen:
             return f"{of_run}/trainer-{number + 1}"
+        has_run_directory = bool(RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen)
+        if RUN.pid and not has_run_directory and not task:
+            usual = finished.current(usual)
         is_of_old_release = directory.saved_at(usual) and not only(TrainingStarted, read_events(usual))
         if is_of_old_release or not RUN.pid:
             return usual
-        if os.environ.get(CHECKPOINT_DIR) and not chosen:
+        if has_run_directory:
             return f"{of_run}/trainer-{number + 1}"
-        return usual + f"-{names.checksum(task):08x}" * bool(task)
+        return finished.current(f"{usual}-{names.checksum(task):08x}") if task else usual
 
     def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:
         """Whether ``output`` is the trainer's original output directory, or differs from it only in a timestamp.
@@ -296,6 +300,14 @@ class RecordedTraining(LoopRecord):
             if not urls.is_url(path):
                 os.makedirs(path, exist_ok=True)
         self._record.places += [path] * (path not in self._record.places)
+
+
+def _name_finished(name: str) -> None:
+    if not RUN.saved and (earlier := finished.latest(name)):
+        tell_user(
+            f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
+            "one: --skip-if-finished would exit instead"
+        )
 
 
 def _name_unused(directories: Iterable[str]) -> None:

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import click
 
+from seamark._base import urls
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
+    COMMAND,
     COPY_OUTPUTS,
     EXCLUDE_OUTPUTS,
     INCLUDE_OUTPUTS,
     JOB_FILES,
+    KEEP_FINISHED,
     listed_in,
     switch_in,
 )
+from seamark._objects import credentials, outages
+from seamark.integrations.runs import directory, finished, names
+from seamarkd.cli import job_history
+from seamarkd.exit_codes import ABORTED, UNREACHABLE
+from seamarkd.remote.errors import CommandError
 
 
 def output_variables(
@@ -44,6 +53,56 @@ def output_variables(
         if given:
             variables[name] = os.pathsep.join([*listed_in(env, name), *given])
     return variables
+
+
+def keep_variables(env: Mapping[str, str], keeps: bool | None) -> dict[str, str]:
+    """Returns the variable for ``--keep-finished``. Raises click.UsageError if that is invalid or has no effect."""
+    if keeps and AUTO_RESUME not in env:
+        raise click.UsageError("--keep-finished concerns the state of --auto-resume: add that option")
+    return _switch(env, KEEP_FINISHED, keeps)
+
+
+def finished_run(argv: Sequence[str], env: Mapping[str, str], checkpoint_dir: str | None) -> str:
+    """Returns the directory of the command's last run if that has finished, and otherwise an empty string.
+
+    Raises:
+        click.UsageError: no finished run would be kept.
+        CommandError: the checkpoint directory can't be read.
+    """
+    location = urls.real(given := checkpoint_dir or env.get(CHECKPOINT_DIR, ""))
+    if AUTO_RESUME not in env or not finished.is_kept({**env, CHECKPOINT_DIR: given}):
+        raise click.UsageError(
+            "--skip-if-finished needs finished runs that stay: use --auto-resume with --checkpoint-dir or "
+            "--keep-finished"
+        )
+    identity = names.identity_of(argv, env)
+    try:
+        # The script's keys may be among the variables of --env.
+        with _environment(credentials.variables_in(env)):
+            place = finished.latest(name := f"{location}/{identity}")
+            if not place or directory.saved_at(finished.current(name)):
+                return ""
+            if COMMAND in env:
+                # A shell script may do more than its first training.
+                history = job_history.beside_checkpoints(location) if given else job_history.on_this_host()
+                jobs = job_history.read(history, f"{names.checksum((identity, given or os.getcwd())):08x}")
+                return urls.relative(place) if any(job.has_finished_run for job in jobs) else ""
+    except OSError as error:
+        code = UNREACHABLE if outages.UNREACHABLE in str(error) else ABORTED
+        raise CommandError(f"it is not known whether the run has finished: {error}", code) from None
+    return urls.relative(place)
+
+
+@contextlib.contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = dict(os.environ)
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before)
 
 
 def _switch(env: Mapping[str, str], name: str, option: bool | None) -> dict[str, str]:

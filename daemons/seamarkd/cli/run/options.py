@@ -177,6 +177,18 @@ _OPTIONS = (
         "repeated.",
     ),
     click.option(
+        "--keep-finished/--no-keep-finished",
+        default=None,
+        help="With --auto-resume: keep the final checkpoint and the copied outputs when the script has finished. The "
+        "same command then begins a new run beside it. Default: only with --checkpoint-dir.",
+    ),
+    click.option(
+        "--skip-if-finished",
+        is_flag=True,
+        help="Exit with 0 at once if the last run of this command has finished and was kept. Use it where a scheduler "
+        "may start the command again.",
+    ),
+    click.option(
         "--resume-step",
         type=click.IntRange(min=1),
         metavar="N",

@@ -51,9 +51,10 @@ def test_the_result_is_that_of_torchrun(s3, bucket, monkeypatch):
     with Machine(bucket) as machine:
         assert machine.finish() == result_in(torchrun(SCRIPT))
         assert machine.steps()[0] == saved + 1
+        last_step = machine.steps()[-1]
         why, report = machine.seamark("why"), machine.seamark("report", "--checkpoint-dir", bucket, "--csv")
         assert why.count("preempted") == report.count("preemption;") == losses.count("with notice"), why + report
         assert why.count("vanished") == len(losses) - losses.count("with notice")
         records = b"".join(path.read_bytes() for path in machine.home.rglob("*") if path.is_file())
         assert (KEY.encode() in records, SECRET.encode() in records) == (False, False)
-    assert not saved_steps(bucket)
+    assert [saved.step for saved in saved_steps(bucket)] == [last_step]

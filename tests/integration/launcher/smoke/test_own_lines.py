@@ -21,6 +21,6 @@ def test_a_failure_prints_its_cause_the_resumed_step_and_the_lost_time_but_no_ro
     with standalone(tmp_path, "--auto-resume", "--checkpoint-dir", str(tmp_path / "saves"), script=script) as run:
         assert run.finish() == 0, run.text()
         assert re.search(
-            r"(?s)is attached.*killed by SIGKILL.*resumed from step \d+; lost .*succeeded.*keeps no", run.text()
+            r"(?s)is attached.*killed by SIGKILL.*resumed from step \d+; lost .*succeeded.*is step 20 in", run.text()
         )
         assert not re.search("ranks ·|(starts|stops) the workers", run.text())

@@ -7,6 +7,7 @@ A list is written after its chunks, and deleted before them.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import zlib
@@ -149,6 +150,16 @@ class Shelf:
     def chunks(self) -> set[str]:
         """Returns the names of all stored chunks, including those that no list names."""
         return set(self.store.listing(DATA).objects)
+
+    def keep_only_newest(self) -> None:
+        """Deletes all lists but the newest, and the chunks that only they name. Its host may still be writing."""
+        # Such a cache deletes at once, while the newest list may still wait in it.
+        if (names := sorted(self.names())) and not self.store.has_write_back_cache:
+            with contextlib.suppress(DamagedObject):
+                unused = set[str]().union(*(self.read(name).chunks for name in names[:-1]))
+                unused -= self.read(names[-1]).chunks
+                self.store.delete([*map(str, names[:-1])])
+                self.store.delete([f"{DATA}/{chunk}" for chunk in unused if DIGEST.fullmatch(chunk)])
 
 
 def shelves_of(directory: str, patience: float | None = None) -> list[Shelf]:

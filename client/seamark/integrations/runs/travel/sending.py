@@ -132,7 +132,7 @@ class Sender:
         Args:
             hurries: whether the machine may be about to vanish. Then lists of what has arrived are published meanwhile,
                 and nothing is sent if the checkpoint has its list.
-            is_final: whether the script has ended. Then all other lists are deleted.
+            is_final: whether the script has ended. Then a file that is still open stays so.
         """
         ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
         with ledger.locked():
@@ -155,10 +155,19 @@ class Sender:
             ledger.keep(held)
             # The next list tries again.
             with contextlib.suppress(OSError):
-                self._delete_unused(name, is_final=is_final)
+                self._delete_unused(name)
         if unread := sorted(self._missing):
             warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
+        are_open = [path for path, entry in held.entries.items() if entry.is_open and not self._is_text(path)]
+        if is_final and are_open:
+            warnings.append(
+                f"the script has not closed these files, so their copies may lack the end: {some(are_open, ', ')}"
+            )
         return warnings
+
+    def _is_text(self, path: str) -> bool:
+        first = self._journal.first.get(real := self._absolute(path))
+        return path.endswith(".log") or self._journal.is_log(real) or (first is not None and first.kind == "text")
 
     # --- finding the outputs -------------------------------------------------------------------------------
 
@@ -170,6 +179,7 @@ class Sender:
             journal = Journal([each for each in record.read() if each.program == order.program], record.absolute)
         except RestartAbort as error:
             raise StoreError(error.reason) from None
+        self._journal = journal
         roots, writers = order.directories(journal), disks.writers(order.seed, order.keeper)
         # A directory stays among them when the journal has no room for its files.
         roots = selection.outermost({*roots, *map(self._absolute, held.roots)} - set(order.elsewhere))
@@ -327,13 +337,13 @@ class Sender:
         self._lists[name] = outputs.chunks
         return name
 
-    def _delete_unused(self, newest: ListName, *, is_final: bool) -> None:
+    def _delete_unused(self, newest: ListName) -> None:
         """Keeps only the newest list, and that of the checkpoint from which a new machine would resume now."""
         order, store = self._order, self._shelf.store
         # Such a cache deletes at once, while the newer list may still wait in it.
         if store.has_write_back_cache:
             return
-        moment = None if is_final else newest_moment(order.states)
+        moment = newest_moment(order.states)
         kept = {newest, lists.list_for(self._lists, moment) or newest}
         self._check_owner()
         store.delete([str(name) for name in self._lists.keys() - kept])

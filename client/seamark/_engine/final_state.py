@@ -1,0 +1,54 @@
+"""Writes the checkpoint that stays when a run has finished, and deletes those that only served to resume it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from seamark._objects.archive import Archive
+from seamark._state.schema import PackedState, Shard
+from seamark._storage.disk.disk_storage import DiskStorage
+from seamark._storage.disk.disk_storage import write_postponed as write_postponed
+from seamark._storage.disk.object_directory import open_directory
+from seamark._torch.group import gather, own_rank
+from seamark._worker.call import Call
+from seamark.checkpointing.job_lock import WrongDirectory
+
+
+def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], step: int, state: PackedState) -> str:
+    """Writes a checkpoint to a directory from which no job resumes. Returns an error, or an empty string.
+
+    Call it on all ranks.
+    """
+    directory, error = open_directory(location, 1), ""
+    try:
+        directory.lock(job, is_checked=False, is_new=own_rank() == 0)
+    except WrongDirectory as problem:
+        error = problem.reason
+    if error := next(filter(None, gather(error)), ""):
+        return error
+    storage = DiskStorage(directory, call, shards, None)
+    storage.reports = False
+    with call.saving():
+        return storage.write(step, state)
+
+
+def keep_only(location: str, step: int | None) -> None:
+    """Deletes the checkpoints in a directory, except for the pinned ones and that of ``step``.
+
+    Raises an OSError if that fails.
+    """
+    directory = open_directory(location)
+    kept = {*directory.pinned(), step} - {None}
+    # Such a cache deletes at once, while the final checkpoint may still wait in it.
+    if directory.store.has_write_back_cache:
+        return
+    if not kept:
+        directory.store.delete_folder() if directory.has_manifests else directory.remove()
+    elif directory.has_manifests:
+        archive = Archive(directory.store)
+        archive.delete([each for each in {*archive.published(), *archive.begun()} if each.step not in kept])
+    else:
+        for part in directory.parts():
+            for other in directory.steps(part) - kept:
+                directory.drop(part, other)
+        directory.drop_snapshots(max(directory.snapshot_steps(), default=0) if step is None else step - 1)

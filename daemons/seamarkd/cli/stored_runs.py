@@ -1,0 +1,83 @@
+"""Finds the runs of ``--auto-resume`` in a directory or a bucket, and downloads their outputs."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from seamark._base import urls
+from seamark._objects.chunks import DamagedObject
+from seamark._objects.locations import any_store
+from seamark.checkpointing.marks import CheckpointError
+from seamark.integrations.runs import finished
+from seamark.integrations.runs.travel import lists
+from seamark.integrations.runs.travel.lists import OutputEntry, OutputList, Shelf
+from seamark.integrations.runs.travel.unpacking import Unpacker
+
+RUN = re.compile(r"_seamark(-[-0-9a-f]+)?(\.\d+)?")
+PROBLEMS = {
+    "in the way": "is not written, because another file is in its place",
+    "refused": "is not written, because it leads out of the directory",
+    "damaged": "is damaged",
+}
+
+
+class StoredRun(NamedTuple):
+    """A run's directory, whether the run has finished, and the newest list of outputs of each host that has one."""
+
+    directory: str
+    is_finished: bool
+    outputs: dict[int, OutputList]
+
+    @property
+    def files(self) -> list[OutputEntry]:
+        """The stored files of all hosts."""
+        return [entry for each in self.outputs.values() for entry in each.entries.values() if entry.kind == "file"]
+
+
+def run_of(training: str) -> str:
+    """Returns the directory of the run that a directory with checkpoints belongs to, or an empty string."""
+    return next((path for path in (training, os.path.dirname(training)) if RUN.fullmatch(os.path.basename(path))), "")
+
+
+def runs_in(location: str) -> list[str]:
+    """Returns ``location`` if it is a run's directory, and otherwise the runs' directories in it."""
+    if RUN.fullmatch(os.path.basename(location)):
+        return [location] if any(any_store(location).listing()) else []
+    return [f"{location}/{name}" for name in sorted(any_store(location).listing().folders) if RUN.fullmatch(name)]
+
+
+def read_run(directory: str) -> StoredRun:
+    """Reads what is known of a run besides its checkpoints. Raises an OSError or a CheckpointError if that fails."""
+    try:
+        names = lists.lists_for(directory, None)
+        outputs = {host: Shelf(directory, host).read(name) for host, name in names.items() if name}
+    except DamagedObject as error:
+        raise CheckpointError(str(error)) from None
+    return StoredRun(directory, finished.is_finished(directory), outputs)
+
+
+def download(run: StoredRun, target: str, on_progress: Callable[[int], object]) -> tuple[int, list[str]]:
+    """Writes a run's outputs below ``target``. Returns the number of files that are there, and the problems.
+
+    A path outside of the run's working directory loses its first slash. If hosts have different files of one name,
+    those of the later hosts go to ``host-N``.
+    """
+    count, problems, seen = 0, list[str](), dict[str, OutputEntry]()
+    for host, outputs in run.outputs.items():
+        entries = {}
+        for stored, entry in outputs.entries.items():
+            first = seen.setdefault(path := stored.removeprefix(".").removeprefix("/"), entry)
+            is_same = (first.kind, first.chunks, first.target) == (entry.kind, entry.chunks, entry.target)
+            if first is entry or not is_same:
+                entries[path if is_same else f"host-{host}/{path}"] = entry
+        unpacker = Unpacker(Shelf(run.directory, host), urls.real(target), on_progress=on_progress)
+        for path, outcome in unpacker.unpack(entries).items():
+            if outcome in ("written", "equal"):
+                count += entries[path].kind == "file"
+            else:
+                problems.append(f"{path} {PROBLEMS[outcome]}")
+        problems += [f"{path.removeprefix('./')} was not stored in time" for path in outputs.missing]
+    return count, problems
