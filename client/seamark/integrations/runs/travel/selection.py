@@ -21,7 +21,7 @@ from seamark.integrations.runs.names import DIRECTORY
 
 NEVER = re.compile(
     r"[_.]seamark.*|\.(git|hg|svn|cache|nfs\w+)|__pycache__|node_modules|(site|dist)-packages|torchinductor_.*"
-    r"|.*\.lock|core\.\d+",
+    r"|.*\.(lock|code)|core\.\d+",
     re.DOTALL,
 )
 SECRETS = re.compile(
@@ -165,7 +165,9 @@ class Selection:
             return True
         if path in self._named or self.journal.has(path):
             return False
-        return path in self.foreign or (not is_trusted and bool(OF_THE_USER.fullmatch(name)))
+        # That the script has written one file in such a directory says nothing of the others.
+        is_of_the_user = not is_trusted and any(map(OF_THE_USER.fullmatch, relative.split("/")))
+        return is_of_the_user or path in self.foreign
 
     def _is_of_another(self, directory: str, names: set[str]) -> bool:
         """Whether a directory is a virtual environment, or the output directory of another run."""
