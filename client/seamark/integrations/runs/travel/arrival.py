@@ -71,17 +71,18 @@ class Arrival:
         host, hosts = place = own_place(os.environ)
         with writing(), self._ledger.locked():
             self._restored = self._ledger.restored()
-            if self._restored.place == place:
+            if (before := self._restored.place) == place:
                 return
             self._restored, self._held = Restored(place), self._ledger.holdings(self._directory)
             moment, saved_at = newest_moment(states), max(map(directory.saved_at, states))
             chosen = lists.lists_for(self._directory, moment) if moment else {host: None}
             named = [path for path in named if selection.may_hold_outputs(path, self._working)]
             for other, name in chosen.items():
-                if other % hosts == host:
+                # The job may have lost or gained hosts since this one has begun.
+                if other % hosts == host and not (before and other % before[1] == before[0]):
                     shelf = Shelf(self._directory, other)
-                    self._restore_list(shelf, name, named, moment, saved_at)
-            if self._restored.moments == [moment] and not self._restored.missing and not self._held.unsent:
+                    self._restore_list(shelf, name, named, saved_at)
+            if self._restored.moments == [moment] and not (before or self._restored.missing or self._held.unsent):
                 self._held.sent = moment
             self._keep()
 
@@ -104,9 +105,7 @@ class Arrival:
                     self._unpack(Shelf(self._directory, host), root, inside, self._held.visits)
                     self._keep()
 
-    def _restore_list(
-        self, shelf: Shelf, name: ListName | None, named: Collection[str], moment: Moment | None, saved_at: float
-    ) -> None:
+    def _restore_list(self, shelf: Shelf, name: ListName | None, named: Collection[str], saved_at: float) -> None:
         held, restored = self._held, self._restored
         try:
             outputs = shelf.read(name) if name else None
@@ -123,26 +122,24 @@ class Arrival:
             is_fit = root == real and (self._is_included(real) or selection.may_hold_outputs(real, self._working))
             if not (is_fit if is_outside else is_below(real, self._working)):
                 restored.missing += inside
+                has_all = False
                 continue
-            if is_left := self._has_left_files(outputs, root, inside):
-                held.unsent += _inside(outputs.missing, root)
+            if self._has_left_files(outputs, root, inside):
+                # They are newer than the list, and the script may have removed some since.
+                held.unsent += [*inside, *_inside(outputs.missing, root)]
                 held.periods.append((outputs.at - CLOCK_TICK, saved_at + CLOCK_SLACK))
-            else:
-                restored.missing += _inside(outputs.missing, root)
-                restored.roots.append(real)
-            has_all &= is_left
-            is_named = not is_outside or self._is_included(real) or any(is_below(real, each) for each in named)
-            if is_left and (name.moment != moment or not is_named):
-                # The script may have removed some of these before its last checkpoint.
-                held.unsent += inside
                 held.roots.append(root)
-            elif is_named:
+                continue
+            has_all = False
+            restored.missing += _inside(outputs.missing, root)
+            restored.roots.append(real)
+            if not is_outside or self._is_included(real) or any(is_below(real, each) for each in named):
                 self._unpack(shelf, root, inside, outputs.visits)
             elif inside and root not in restored.waiting:
                 held.absent |= inside
                 held.absent_roots.append(root)
                 restored.waiting[root] = shelf.host
-        restored.moments += [name.moment] * (not has_all or name.moment == moment)
+        restored.moments += [name.moment] * (not has_all)
 
     def _has_left_files(self, outputs: OutputList, root: str, inside: Mapping[str, OutputEntry]) -> bool:
         """Whether the job that has written the list had this very directory, and its files are still there."""
@@ -177,7 +174,7 @@ class Arrival:
                     held.entries[path] = entry
                     if outcome == "written" and entry.kind == "file":
                         held.signatures[path] = signature(os.lstat(self._real(path)))
-                    if entry.kind == "file" and (outcome == "written" or self._real(root) in restored.roots):
+                    if entry.kind == "file":
                         restored.sizes[path] = entry.size
                         restored.open += [path] * entry.is_open
         if count := sum(outcome == "written" and allowed[path].kind == "file" for path, outcome in outcomes.items()):
@@ -244,7 +241,7 @@ class Arrival:
 
         resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's"
         if None in restored.moments:
-            yield f"{resumes} without the files that its script has written on an earlier machine: none were uploaded"
+            yield f"{resumes} without any file that its script has written on a lost machine: none was uploaded"
         elif (oldest := min(filter(None, restored.moments), default=moment)) < moment:
             loop = " of an earlier training loop" * (oldest[0] != moment[0])
             yield (
