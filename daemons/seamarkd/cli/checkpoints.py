@@ -84,7 +84,7 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         Console().print(Text(printable(urls.relative(training) + _script_of(training)), "bold"), soft_wrap=True)
         Console().print(table)
     for run in [] if as_json else runs.values():
-        files = f"{len(run.files):,} stored files of {decimal(sum(each.size for each in run.files))}"
+        files = f"{counted(len(run.files), 'stored file')} of {decimal(sum(each.size for each in run.files))}"
         if run.is_finished or run.outputs:
             state = "has finished" if run.is_finished else "has not finished"
             click.echo(printable(f"{urls.relative(run.directory)} {state}" + f", and has {files}" * bool(run.outputs)))
@@ -154,7 +154,7 @@ def download(location: str, output: Path) -> int:
     for problem in problems:
         click.echo(printable(f"seamark: {problem}"), err=True)
     state = "" if run.is_finished else ", which has not finished"
-    click.echo(printable(f"{output}: {count:,} files of {urls.relative(run.directory)}{state}"))
+    click.echo(printable(f"{output}: {counted(count, 'file')} of {urls.relative(run.directory)}{state}"))
     return FAILED if problems else SUCCEEDED
 
 

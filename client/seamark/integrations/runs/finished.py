@@ -44,10 +44,11 @@ def is_finished(directory: str) -> bool:
 def numbered(name: str) -> dict[int, str]:
     """Returns the existing directories of the runs that are called ``name``, by their numbers."""
     parent, base = os.path.split(name)
-    with contextlib.nullcontext() if is_url(name) else contextlib.suppress(OSError):
-        found = map(re.compile(rf"{re.escape(base)}(?:\.(\d+))?").fullmatch, any_store(parent or ".").listing().folders)
-        return dict(sorted((int(each[1] or 1), os.path.join(parent, each[0])) for each in found if each))
-    return {}
+    # The first save explains a directory that can't be used.
+    is_listable = os.path.isdir(parent or ".") and os.access(parent or ".", os.R_OK)
+    folders = any_store(parent or ".").listing().folders if is_url(name) or is_listable else []
+    found = map(re.compile(rf"{re.escape(base)}(?:\.(\d+))?").fullmatch, folders)
+    return dict(sorted((int(each[1] or 1), os.path.join(parent, each[0])) for each in found if each))
 
 
 def current(name: str) -> str:
