@@ -26,6 +26,7 @@ from seamark.integrations.runs import directory, finished
 from seamark.integrations.runs.record import TrainingStarted, only, read_events
 from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
+from seamarkd.common.counts import counted
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import duration, printable, printable_json
