@@ -248,7 +248,7 @@ class RecordedTraining(LoopRecord):
             return
         if saved is not None:
             if RUN.travel:
-                RUN.travel.resume((self._event.number, step), saved.get("logs", {}), RUN.outputs.journal)
+                RUN.travel.resume((self._event.number, step), saved, RUN.outputs)
             RUN.outputs.resume(saved, step)
         else:
             RUN.outputs.start_over()

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from seamark._objects.mount import Mount
 from seamark._worker.host_memory import HostMemory
+from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
-from seamark.integrations.runs.record import Marked, Wrote
+from seamark.integrations.runs.record import Marked, RunRecord, Wrote
 from seamark.integrations.runs.travel import arrival, disks, lists, selection, sending
 from seamark.integrations.runs.travel.ledger import Ledger, training_periods
 from seamark.integrations.runs.travel.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf, list_for
@@ -51,7 +52,7 @@ class TravellingHost:
 
     def resume(self, step, logs=None, named=()):
         self.arrival.restore(self.order.states, named)
-        self.arrival.resume((0, step), logs or {}, lambda path: False)
+        self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size), lambda path: False)
         return self
 
     def files(self):
@@ -258,6 +259,18 @@ def test_a_machine_that_returns_gets_the_newer_version_of_its_own_file(machine, 
     second.write("best.pt", b"2")
     second.checkpoint(2)
     assert (machine("a").resume(2).files(), told) == ({"best.pt": b"2"}, [])
+
+
+def test_an_output_that_a_restart_has_moved_aside_is_sent_under_its_name(machine):
+    first = machine("a")
+    first.order.roots = {".": str(first.home)}
+    path = first.write("samples.gz", b"earlier")
+    first.checkpoint(1)
+    first.ledger.mark(1, time.time(), trains=False)
+    Aside(RunRecord(first.order.roots)).remove(str(path), is_waiting=True)
+    first.write("samples.gz", b"")
+    first.checkpoint(2)
+    assert machine("b").resume(2).files() == {"samples.gz": b"earlier"}
 
 
 def test_a_damaged_chunk_is_named(machine, told):

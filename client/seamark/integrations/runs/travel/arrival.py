@@ -208,12 +208,19 @@ class Arrival:
 
     # --- at the resume -------------------------------------------------------------------------------------
 
-    def resume(self, moment: Moment, logs: Mapping[str, int], is_continued: Callable[[str], bool | None]) -> None:
+    def resume(
+        self,
+        moment: Moment,
+        logs: Mapping[str, int],
+        cut: Callable[[str, int, int], object],
+        may_be_open: Callable[[str], bool],
+    ) -> None:
         """Takes restored logs back to the state at ``moment``, and names the outputs that don't fit that state.
 
         Args:
             logs: the sizes of this rank's logs at that moment, by their real paths.
-            is_continued: returns whether a file is a log, or None if another rank writes it too.
+            cut: takes a log back, given its path, its size at that moment and its restored size.
+            may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
         """
         if not (restored := self._ledger.restored()).roots and not restored.moments:
             return
@@ -226,12 +233,11 @@ class Arrival:
         sizes, short = {self._real(path): size for path, size in restored.sizes.items()}, []
         for path, size in logs.items():
             with contextlib.suppress(OSError):
-                # The stored copy keeps the later lines, which the repeated steps write again.
-                if sizes.get(path, 0) > size and is_continued(path) is not None:
-                    os.truncate(path, size)
+                if sizes.get(path, 0) > size:
+                    cut(path, size, sizes[path])
             has_size = sizes.get(path, os.path.getsize(path) if os.path.isfile(path) else 0)
             short += [path] * (has_size < size and any(is_below(path, root) for root in restored.roots))
-        torn = [path for path in map(self._real, restored.open) if path not in logs and is_continued(path) is False]
+        torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
         for warning in self._warnings(restored, moment, short, torn):
             tell_user(warning)
 

@@ -72,7 +72,7 @@ def _birth(path: str) -> str:
     return ""
 
 
-class Writers(NamedTuple):
+class HostWriters(NamedTuple):
     """The files that this user's processes have open for writing.
 
     Attributes:
@@ -85,9 +85,9 @@ class Writers(NamedTuple):
     other_jobs: set[str]
 
 
-def writers(seed: str, keeper: int) -> Writers:
+def writers(seed: str, keeper: int) -> HostWriters:
     """Looks at all processes. The job's are those below ``keeper``, and those that have ``seed`` in `AUTO_RESUME`."""
-    found, seeds = Writers(set(), set(), set()), {0: b"", keeper: seed.encode()}
+    found, seeds = HostWriters(set(), set(), set()), {0: b"", keeper: seed.encode()}
 
     def seed_of(pid: int) -> bytes:
         if pid not in seeds:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from seamark._base.environment import (
     AUTO_RESUME,
@@ -14,18 +16,26 @@ from seamark._base.environment import (
     EXCLUDE_OUTPUTS,
     INCLUDE_OUTPUTS,
     JOB_FILES,
+    LOOPS_DIRECTORY,
     listed_in,
     switch_in,
 )
 from seamark._base.urls import is_url
 from seamark._worker import launched
 from seamark._worker.host_memory import HostMemory
+from seamark.integrations.runs.databases import COMPANIONS
 from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.open_files import open_for_writing
+from seamark.integrations.runs.outputs import Outputs
 from seamark.integrations.runs.record import RunRecord, Wrote, only
 from seamark.integrations.runs.travel.arrival import Arrival
 from seamark.integrations.runs.travel.ledger import Ledger
 from seamark.integrations.runs.travel.lists import Moment
 from seamark.integrations.runs.travel.sending import OutputOrder, Sender
+from seamark.integrations.runs.writings import Writings
+
+if TYPE_CHECKING:
+    from seamark._state.schema import Metadata
 
 TRAVELS = "outputs travel"
 """The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
@@ -56,6 +66,7 @@ class Travel:
         self.ledger.mark(int(record.restarts), time.time(), trains=False)
         self.order = OutputOrder("", working, area, dict(record.roots), record.program, number)
         self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(_setting())
+        self.order.environ = {LOOPS_DIRECTORY: os.environ.get(LOOPS_DIRECTORY, "")}
         self.order.excluded = listed_in(os.environ, EXCLUDE_OUTPUTS)
         self.order.included = [self._real(path) for path in listed_in(os.environ, INCLUDE_OUTPUTS)]
         streams = ["/proc/self/fd/1", "/proc/self/fd/2"]
@@ -100,21 +111,36 @@ class Travel:
             Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
         return self.order.directories(Journal(self._record.read(only_host=True), self._record.absolute))
 
-    def resume(self, moment: Moment, logs: Mapping[str, int], journal: Journal) -> None:
-        """Fits the restored outputs to the state at ``moment``, whose ``Metadata.logs`` are ``logs``."""
+    def resume(self, moment: Moment, saved: Metadata, outputs: Outputs) -> None:
+        """Fits the restored outputs to the state ``saved`` of ``moment``. Call it before ``Outputs.resume``."""
         if self._arrival is None:
             return
-        ranks = defaultdict[str, set[int]](set)
-        for event in only(Wrote, self._record.read(only_host=True)):
-            ranks[self._record.absolute(event.path)].add(event.rank)
-
-        def is_continued(path: str) -> bool | None:
+        record, journal, ranks = self._record, outputs.journal, defaultdict[str, set[int]](set)
+        for event in only(Wrote, events := record.read()):
             # Ranks of different hosts write different files under one name.
-            if ranks[path].intersection(self.local_ranks) - {self._record.rank}:
-                return None
-            return journal.is_log(path) or path.endswith(".log")
+            ranks[record.absolute(event.path)].update({event.rank}.intersection(self.local_ranks))
+        # A log that began after the snapshot has no size in it.
+        later = {
+            path for path, each in journal.first.items() if each.is_new and each.at > saved.get("taken_at", math.inf)
+        }
+        logs = {
+            path: 0 for path in later & (journal.marks["log"] | journal.marks["table"]) if record.rank in ranks[path]
+        }
+        logs |= {record.absolute(path): size for path, size in saved.get("logs", {}).items()}
+        # A stream that the script has closed since counts as complete, which its copy is not.
+        named = {path for path, each in Writings(record, events, "stream").earlier.items() if not each.is_over}
+        named |= {path + end for path in Writings(record, events, "update").earlier for end in ("", *COMPANIONS)}
 
-        self._arrival.resume(moment, {self._record.absolute(path): size for path, size in logs.items()}, is_continued)
+        def cut(path: str, size: int, restored: int) -> None:
+            outputs.aside.step = moment[1]
+            if not size and path in later and path not in open_for_writing():
+                outputs.aside.remove(path)
+            elif ranks[path] <= {record.rank}:
+                outputs.aside.cut(path, size, os.path.getsize(path), repeated_from=restored)
+
+        self._arrival.resume(
+            moment, logs, cut, lambda path: path in named or journal.is_log(path) or path.endswith(".log")
+        )
 
     def send_final(self, step: int) -> list[str]:
         """Sends the outputs of the finished script, and returns warnings. Raises an OSError if that fails."""

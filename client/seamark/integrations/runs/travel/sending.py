@@ -30,6 +30,7 @@ from seamark._objects.store import StoreError
 from seamark._worker.host_memory import HostMemory, host_memory
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import directory, names
+from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.record import RunRecord
 from seamark.integrations.runs.travel import disks, lists, selection
@@ -67,6 +68,7 @@ class OutputOrder(msgspec.Struct):
         seed, keeper: as for ``disks.writers``.
         own, foreign, included, excluded: as in a `Selection`.
         elsewhere: the directories that an earlier host shares with this one, and sends.
+        environ: the variables of the ranks that the emergency checkpoint writer lacks.
         copies_all: whether a directory travels even if it is as durable as the run's.
     """
 
@@ -87,6 +89,7 @@ class OutputOrder(msgspec.Struct):
     included: list[str] = []
     excluded: list[str] = []
     elsewhere: list[str] = []
+    environ: dict[str, str] = {}
     copies_all: bool = False
 
     def directories(self, journal: Journal) -> list[str]:
@@ -198,6 +201,9 @@ class Sender:
             is_final=is_final,
         )
         found = {self._portable(path): status for root in roots for path, status in rules.walk(root)}
+        is_in_setup = not max(marks, default=(0, True))[1]
+        self._moved = self._moved_aside(record, [*rules.known, *journal.first], roots) if is_in_setup else {}
+        found |= {path: os.lstat(kept) for path, kept in self._moved.items()}
         held.roots, self._missing = list(map(self._portable, roots)), set(map(self._portable, rules.unreadable))
         began = min((at for *_, at in marks), default=self._at)
         visit = lists.Visit(began, {self._portable(root): disks.disk_of(root).identity for root in roots})
@@ -207,6 +213,14 @@ class Sender:
             "only if they are in a directory that the script has made, or that --include-output names"
         )
         return found, [warning] * rules.has_neighbours
+
+    def _moved_aside(self, record: RunRecord, paths: list[str], roots: list[str]) -> dict[str, str]:
+        """Returns where the outputs are that a restart has moved aside until it resumes."""
+        pieces = (aside := Aside(record)).waiting(path for path in paths if any(is_below(path, at) for at in roots))
+        return {self._portable(path): str(aside.file_of(each)) for path, each in pieces.items()}
+
+    def _source(self, path: str) -> str:
+        return self._moved.get(path) or self._absolute(path)
 
     def _portable(self, path: str) -> str:
         return names.portable(path, {".": self._order.working.rstrip("/")}).rstrip("/")
@@ -258,7 +272,7 @@ class Sender:
         """Uploads a file's new chunks, and returns its status from before. It counts as open until `_settle`."""
         self._held.signatures.pop(path, None)
         try:
-            with open(os.open(self._absolute(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            with open(os.open(self._source(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
                 status, chunks, size = os.fstat(file.fileno()), [], 0
                 # A write within the same tick of the clock would not change the file's times.
                 time.sleep(min(max(status.st_ctime + CLOCK_TICK - time.time(), 0), CLOCK_TICK))
@@ -295,7 +309,7 @@ class Sender:
         are_open = disks.writers(self._order.seed, self._order.keeper).own if read else set()
         for path, before in list(read.items()):
             with contextlib.suppress(OSError):
-                if (real := self._absolute(path)) not in are_open and signature(os.lstat(real)) == signature(before):
+                if (real := self._source(path)) not in are_open and signature(os.lstat(real)) == signature(before):
                     self._held.entries[path] = replace(self._held.entries[path], is_open=False)
                     self._held.signatures[path] = signature(read.pop(path))
         return list(read)
@@ -369,7 +383,8 @@ class Sender:
 
 def send_last(memory: HostMemory, order: bytes, step: int) -> None:
     """Sends the outputs for an emergency checkpoint. ``_storage.last_save`` looks this function up by name."""
-    for warning in Sender(memory).send_or_explain(lists.decoded(order, OutputOrder), step, hurries=True):
+    os.environ.update((decoded := lists.decoded(order, OutputOrder)).environ)
+    for warning in Sender(memory).send_or_explain(decoded, step, hurries=True):
         tell_user(warning)
 
 
