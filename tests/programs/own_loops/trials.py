@@ -12,6 +12,7 @@ import os
 import runpy
 import signal
 import sys
+import threading
 import traceback
 
 import torch
@@ -79,6 +80,7 @@ def run(order):
     except BaseException as error:
         sys.last_value, code = error, 1
         sys.excepthook(type(error), error, error.__traceback__)
+    threading._shutdown()
     atexit._run_exitfuncs()
     sys.stdout.flush()
     return code

@@ -160,7 +160,7 @@ class RecordedTraining(LoopRecord):
         if has_state and RUN.outputs.own_checkpoints:
             # These are the checkpoint's settings, and no edit of the script that a note should name.
             state.state.settings.first = {}
-        if not has_state and self._event.loop[0] and RUN.pid:
+        if not has_state and RUN.pid:
             self._restart_for_own_checkpoint()
         now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None

@@ -168,7 +168,11 @@ class Writers:
         self.threads.name_unfinished(math.inf)
 
     def _at_exit(self, pid: int) -> None:
-        if pid == os.getpid() and self._resumed_from == math.inf:
+        if pid != os.getpid():
+            return
+        # Python has waited for the script's threads, also after SIGTERM.
+        self.threads.note_finished()
+        if self._resumed_from == math.inf:
             self.undo()
             if hasattr(sys, "last_value") and not self._stage:
                 self.updates.explain_failed_setup()
