@@ -20,6 +20,7 @@ import msgspec
 
 from seamark._base.environment import BUCKET_TIMEOUT, VERIFY_RUN, WORKER, bucket_timeout
 from seamark._objects import outages
+from seamark._objects.credentials import bucket_of, environment_for
 from seamark._objects.store import Listing, ObjectStore, StoreError
 
 HEAD = struct.Struct("<QQ")
@@ -27,11 +28,16 @@ HEAD = struct.Struct("<QQ")
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals blocked in the helper. Schedulers send them to every process of a job, but they are meant for the ranks."""
 LONGEST_REQUEST, LONGEST_TRANSFER = 15.0, 600.0
-"""Timeouts in seconds for one try of a small request, and of a large transfer."""
+"""The longest timeouts in seconds for one try of a small request, and of a large transfer."""
 LARGE = 1 << 20
+KEYS_PER_DELETE = 1_000
+"""The most keys in one request to the transfer process, which has a deadline. Google deletes each key separately."""
 RETRYING = "retrying"
 
-_helpers: list[socket.socket] = []
+_helpers: dict[str, socket.socket] = {}
+"""The transfer process of each bucket."""
+_sockets: list[socket.socket] = []
+"""The sockets of all transfer processes. Two threads may each have started one for the same bucket."""
 
 
 class BucketRequest(msgspec.Struct):
@@ -63,8 +69,24 @@ class Bucket(ObjectStore):
         return self._begin("read", [key], into=into)
 
     def delete(self, keys: Sequence[str]) -> None:
-        if keys:
-            self._begin("delete", keys)()
+        for first in range(0, len(keys), KEYS_PER_DELETE):
+            self._begin("delete", keys[first : first + KEYS_PER_DELETE])()
+
+    def warn_of_service(self, key: str) -> None:
+        """Tells the user if the service ignores conditional writes, or bills deleted objects.
+
+        ``key`` is an existing object, which may be overwritten or deleted.
+        """
+        with contextlib.suppress(FileExistsError):
+            self.put(key, only_new=True)
+            outages.announce(
+                f"the service of {bucket_of(self.location)} ignores conditional writes, so two jobs that start a run "
+                "there at the same moment may delete each other's checkpoints. Start only one job per run at a time"
+            )
+        # A job does not depend on this answer, so it does not wait for a service that is busy.
+        with contextlib.suppress(StoreError):
+            if note := Bucket(self.location, 0.0)._begin("probe", [key])():
+                outages.announce(bytes(note).decode())
 
     def _begin(
         self,
@@ -75,7 +97,7 @@ class Bucket(ObjectStore):
     ) -> Callable[[], bytearray | memoryview]:
         is_large = into is not None or sum(map(len, pieces)) > LARGE
         timeout = LONGEST_TRANSFER if is_large else LONGEST_REQUEST
-        connection, failure = _Connection(), f"can't {action} objects in {self.location}"
+        connection, failure = _Connection(bucket_of(self.location)), f"can't {action} objects in {self.location}"
         patience = bucket_timeout(os.environ) if self.patience is None else self.patience
         with contextlib.suppress(ConnectionError):  # the wait reports it
             send(connection.socket, BucketRequest(action, self.location, list(keys), patience, timeout), pieces)
@@ -112,47 +134,49 @@ class Bucket(ObjectStore):
     def _announce(self, news: str) -> None:
         if self.patience is None:
             # Without the folder, all ranks and requests have the same text, which the terminal shows once.
-            outages.announce(f"the objects in {'/'.join(self.location.split('/')[:3])} {news}")
+            outages.announce(f"the objects in {bucket_of(self.location)} {news}")
 
 
 class _Connection:
     """The socket of one request. Once it is garbage collected, the transfer process stops retrying the request."""
 
-    def __init__(self) -> None:
+    def __init__(self, bucket: str) -> None:
         self.socket, other = socket.socketpair()
         # The script may have set a default timeout.
         self.socket.settimeout(None)
         with other:
             try:
-                socket.send_fds(_helpers[-1], [b"."], [other.fileno()])
-            except (IndexError, OSError):
-                socket.send_fds(_start_helper(), [b"."], [other.fileno()])
+                socket.send_fds(_helpers[bucket], [b"."], [other.fileno()])
+            except (KeyError, OSError):
+                socket.send_fds(_start_helper(bucket), [b"."], [other.fileno()])
 
     def __del__(self) -> None:
         self.socket.close()
 
 
-def _start_helper() -> socket.socket:
-    """Starts the transfer process and returns a socket connected to its stdin.
+def _start_helper(bucket: str) -> socket.socket:
+    """Starts a bucket's transfer process and returns a socket connected to its stdin.
 
     The helper exits with this process, because its stdin is then closed.
     """
-    own, other = socket.socketpair()
+    (own, other), environ = socket.socketpair(), environment_for(bucket, os.environ)
     with other:
         os.posix_spawn(
             sys.executable,
             [sys.executable, "-P", "-m", "seamark._objects.transfers"],
-            {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)},
+            {name: value for name, value in environ.items() if name not in (WORKER, VERIFY_RUN)},
             file_actions=[(os.POSIX_SPAWN_DUP2, other.fileno(), 0)],
             setsigmask=SIGNALS,
         )
-    _helpers.append(own)
+    _helpers[bucket] = own
+    _sockets.append(own)
     return own
 
 
 def _leave_helpers() -> None:
-    while _helpers:
-        _helpers.pop().close()
+    _helpers.clear()
+    while _sockets:
+        _sockets.pop().close()
 
 
 os.register_at_fork(after_in_child=_leave_helpers)

@@ -1,21 +1,17 @@
-"""Finds the credentials for a bucket, and keeps them out of messages.
-
-obstore reads the services' variables, Google's default credentials, and the identity of the machine. AWS profiles and
-SSO need boto3.
-"""
+"""Chooses the environment variables that give access to a bucket, and keeps their values out of messages."""
 
 from __future__ import annotations
 
-import importlib
-import os
+import json
 import re
-import shutil
-from collections.abc import Mapping
-from datetime import timedelta
-from typing import Any
+from collections.abc import Mapping, MutableMapping
+
+from seamark._base.environment import JOB
 
 PREFIXES = ("AWS_", "GOOGLE_", "AZURE_", "AZURITE_")
 SECRET = re.compile("KEY|SECRET|TOKEN|SAS|PASSWORD|CONNECTION_STRING")
+FIRST_ACCESS = "SEAMARK_BUCKET_SECRETS"
+"""The variables with which a process of a job, or its parent, has first used each bucket, as JSON."""
 
 
 def variables_in(environ: Mapping[str, str]) -> dict[str, str]:
@@ -23,41 +19,29 @@ def variables_in(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name.startswith(PREFIXES)}
 
 
-def options_for(scheme: str) -> dict[str, Any]:
-    """Returns keyword arguments for ``obstore.store.from_url``, with the settings that obstore does not discover."""
-    return _for_aws() if scheme == "s3" else _for_azure() if scheme == "az" else {}
+def bucket_of(url: str) -> str:
+    """Returns a URL without its folder."""
+    return "/".join(url.split("/")[:3])
 
 
-def _for_aws() -> dict[str, Any]:
-    env = os.environ
-    options: dict[str, Any] = {"endpoint": env.get("AWS_ENDPOINT_URL_S3") or env.get("AWS_ENDPOINT_URL")}
-    files = env.get("AWS_CONFIG_FILE", "~/.aws/config"), env.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")
-    is_complete = "AWS_ACCESS_KEY_ID" in env and {"AWS_REGION", "AWS_DEFAULT_REGION"} & env.keys()
-    if not is_complete and ("AWS_PROFILE" in env or any(os.path.exists(os.path.expanduser(file)) for file in files)):
-        session = importlib.import_module("boto3").Session(region_name=env.get("AWS_REGION"))
-        provider = importlib.import_module("obstore.auth.boto3").Boto3CredentialProvider
-        # boto3 renews temporary credentials ten minutes before they expire.
-        options["credential_provider"] = provider(session, ttl=timedelta(minutes=8))
-        if not (endpoint := session.client("s3").meta.endpoint_url).endswith(".amazonaws.com"):
-            options["endpoint"] = endpoint
-    return {name: value for name, value in options.items() if value}
+def environment_for(bucket: str, environ: MutableMapping[str, str]) -> dict[str, str]:
+    """Returns ``environ`` with the variables of the bucket's first use. In a job, it records these in ``environ``.
+
+    A script may set other keys for its own data, and then start further ranks. With ``--auto-resume``, the first use
+    comes before the script, so the keys of the command count.
+    """
+    first = json.loads(environ.get(FIRST_ACCESS, "{}"))
+    variables = first.setdefault(bucket, variables_in(environ))
+    if JOB in environ:
+        environ[FIRST_ACCESS] = json.dumps(first)
+    others = {name: value for name, value in environ.items() if not name.startswith((*PREFIXES, FIRST_ACCESS))}
+    return {**others, **variables}
 
 
-def _for_azure() -> dict[str, Any]:
-    env = os.environ
-    fields = dict(
-        each.split("=", 1) for each in env.get("AZURE_STORAGE_CONNECTION_STRING", "").split(";") if "=" in each
-    )
-    has_secret = any(name.startswith("AZURE_") and SECRET.search(name) for name in env)
-    has_login = shutil.which("az") and os.path.exists(os.path.expanduser("~/.azure/azureProfile.json"))
-    options = {
-        "account_name": fields.get("AccountName") or env.get("AZURE_STORAGE_ACCOUNT"),
-        "account_key": fields.get("AccountKey") or env.get("AZURE_STORAGE_KEY"),
-        "sas_key": fields.get("SharedAccessSignature"),
-        "endpoint": fields.get("BlobEndpoint"),
-        "use_azure_cli": has_login and not has_secret,
-    }
-    return {name: value for name, value in options.items() if value}
+def access_to(url: str, environ: MutableMapping[str, str]) -> dict[str, str]:
+    """Returns the variable that gives another process the same access to the bucket of ``url``."""
+    bucket = bucket_of(url)
+    return {FIRST_ACCESS: json.dumps({bucket: variables_in(environment_for(bucket, environ))})}
 
 
 def without_secrets(text: str, environ: Mapping[str, str]) -> str:

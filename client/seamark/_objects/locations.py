@@ -61,8 +61,10 @@ def any_store(location: str, patience: float | None = None) -> ObjectStore:
 
 
 def check_access(store: ObjectStore) -> None:
-    """Raises an OSError unless objects can be listed, written, read and deleted."""
+    """Raises an OSError unless objects can be listed, written, read and deleted. Warns of a service's pitfalls."""
     store.listing()
     store.put(key := f"probe-{secrets.token_hex(8)}", b"Seamark tests its access.\n")
     store.get(key)
+    if isinstance(store, Bucket):
+        store.warn_of_service(key)
     store.delete([key])

@@ -15,11 +15,11 @@ UNREACHABLE = "the bucket is unreachable"
 have another release than that command, so don't reword it.
 """
 LISTENERS: list[Callable[[str], None]] = []
-"""The functions that show the user that a request waits for a bucket, and that the wait is over."""
+"""The functions that show the user news of a bucket, such as that a request waits for it."""
 
 TRANSIENT = re.compile(
-    r"status code: (5\d\d|408|409|429)|RequestTimeout|HTTP error|error decoding|body error"
-    r"|Could not connect to the endpoint|timeout on endpoint"
+    r"status code: (5(?!01)\d\d|408|409|429)|RequestTimeout|HTTP error|error decoding|body error"
+    r"|Could not connect to the endpoint|timeout on endpoint|Max retries exceeded"
 )
 NOT_SENT = "HTTP error: error sending request"
 NETWORK_CAUSES = {
@@ -34,6 +34,7 @@ METADATA_SERVICE = re.compile(r"/latest/(api/token|meta-data)|/computeMetadata/|
 ADVICE = {
     "40[13] |credential|token|privileges": "Check the credentials, which need list, read, write and delete access",
     "NoSuchBucket|ContainerNotFound": "Create the bucket, or correct its name",
+    "status code: 501": "Use a service that supports conditional writes and the other requests of S3",
     "redirect|AuthorizationHeaderMalformed": "Set AWS_REGION to the region of the bucket",
 }
 
@@ -71,7 +72,7 @@ def diagnose(error: Exception, environ: Mapping[str, str]) -> Diagnosis:
         return Diagnosis(cause, "Set the credentials of the bucket", is_retried=True)
     if NOT_SENT in text and "InvalidCertificate" in details:
         cause = cause.replace(NOT_SENT, "the server's certificate is not valid")
-        return Diagnosis(cause, "Check the service's address, and the certificates that this machine trusts")
+        return Diagnosis(cause, "Check the service's address. AWS_CA_BUNDLE or REQUESTS_CA_BUNDLE names a private CA")
     if TRANSIENT.search(text):
         reason = next((reason for sign, reason in NETWORK_CAUSES.items() if re.search(sign, details)), NOT_SENT)
         return Diagnosis(cause.replace(NOT_SENT, reason), is_retried=True, is_outage=True)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from seamark._base.urls import is_url
-from seamark._objects.credentials import variables_in
+from seamark._objects.credentials import access_to
 from seamark._storage.memory.description import PREFIX
 from seamark._storage.memory.retention import Version
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
@@ -84,8 +84,8 @@ class SaveNotes:
     def order(self, directory: str, reported: str, job: str) -> None:
         """Records the directory to which the emergency checkpoint should be written."""
         if is_url(directory):
-            # The script may have set these itself. Only the processes of this job can read its memory.
-            self._write(ACCESS, json.dumps(variables_in(os.environ)).encode())
+            # The script may have set the keys itself. Only the processes of this job can read its memory.
+            self._write(ACCESS, json.dumps(access_to(directory, os.environ)).encode())
         self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{reported}\0{job}"))
 
     def good(self, versions: Collection[Version]) -> None:
