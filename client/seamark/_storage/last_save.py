@@ -207,7 +207,10 @@ def main() -> int:
         )
         return 2
     for latest in memory.groups_with(SAVE_ORDER)[-1:]:
-        if (order := SaveOrder.read(latest)) and store_at(order.directory):
+        if "--waiting" in sys.argv:
+            # The job waits for a lost host, so its ranks take no further snapshot.
+            save_all(memory, ranks_have_ended=True)
+        elif (order := SaveOrder.read(latest)) and store_at(order.directory):
             upload_for_ranks(latest)
         else:
             save_all(memory, ranks_have_ended=False)

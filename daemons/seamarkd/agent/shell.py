@@ -47,6 +47,7 @@ from seamarkd.agent.rules.effects import (
     Introduce,
     Probe,
     Remember,
+    SaveWhileWaiting,
     SignalWorker,
     SkipSave,
     StartKeeper,
@@ -66,7 +67,7 @@ from seamarkd.config.slots import AgentGpus
 
 log = logging.getLogger(__name__)
 
-ENDING_INTERVAL = 0.01
+ENDING_INTERVAL, MASTER_INTERVAL = 0.01, 1.0
 REPORT_TIMEOUT = 2.0
 """Seconds that an exiting agent waits for the other daemons to acknowledge that its workers have exited."""
 
@@ -198,9 +199,15 @@ class AgentShell:
         self._sockets.repeat(self._progress.report_progress)
         self._sockets.repeat(self._progress.look_for_hangs)
         self._sockets.repeat(self._code.look_at_all)
+        if self._sockets.local_command is not None:
+            self._sockets.repeat(self._check_master)
         self._sockets.repeat(self._jobs.directories.look)
         if self._availability.has_checks:
             self._tasks.spawn(self._availability.check())
+
+    def _check_master(self) -> float:
+        self._perform(self.core.waiting.check_master(time.monotonic()))
+        return MASTER_INTERVAL
 
     async def leave(self, why: str, grace: float = PREEMPTION_GRACE, *, at_once: bool = False) -> None:
         """Drains the node, giving its workers ``grace`` seconds to exit, then shuts the agent down."""
@@ -304,6 +311,8 @@ class AgentShell:
                     self._tasks.spawn(self._stopper.end_grace(job))
                 case SkipSave(job):
                     self._tasks.spawn(self._stopper.skip_save(job))
+                case SaveWhileWaiting(job, waits):
+                    self._tasks.spawn(self._stopper.save_while_waiting(job, waits=waits))
                 case ForgetExit(job, member, incarnation):
                     self._tasks.spawn(self._exits.acknowledge(job, member, incarnation))
 

@@ -448,6 +448,7 @@ class Coordinator:
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)
+        self._nodes.note_waiting_jobs()
         effects += self._nodes.spares.tick(now)
         effects += [effect for job in note_sharing(cluster) for effect in cluster.notify_followers(job)]
         self.accounts.tick(now, cluster.jobs)

@@ -79,6 +79,7 @@ def check_resumed(pod):
 
 def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
     """There are no periodic checkpoints, so each resume needs the memory of the hosts that are left."""
+    scheduler.env["SEAMARK_SAVE_WHILE_WAITING"] = "none"
     pods, early = scheduler.pods, scheduler.start(2)
     early.wait(lambda: "the name master does not resolve" in early.text)
     master = scheduler.start(0)
@@ -113,6 +114,18 @@ def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
     master = scheduler.start(0, 1, 2)
     assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=3))
     assert master.steps()[0] == last + 1
+
+
+@pytest.mark.parametrize("lost", [1, 0])
+def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, lost):
+    scheduler.env["PET_NNODES"] = "2"
+    scheduler.start(0, 1).train(20)
+    scheduler.lose(lost)
+    (saved,) = scheduler.pods[1 - lost].wait(lambda: saved_steps(BUCKET))
+    scheduler.lose(1 - lost)
+    master = scheduler.start(0, 1)
+    assert scheduler.finish() == result_in(torchrun(SCRIPT))
+    assert master.steps()[0] == saved.step + 1
 
 
 def test_pods_that_the_scheduler_has_given_up_publish_nothing_after_their_successors_start(scheduler):

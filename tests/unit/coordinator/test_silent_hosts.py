@@ -12,6 +12,7 @@ from seamark.protocol.messages import (
     IN_COLLECTIVE,
     Acknowledged,
     Beat,
+    BeatAnswer,
     ForgetNode,
     JobProgress,
     KeepWarm,
@@ -292,3 +293,27 @@ def test_ranks_have_time_to_reconnect_before_their_collective_counts_as_a_deadlo
         hosts.wait(1)
     # As long again as the silence for TCP's retransmission, and then the deadlock timeout.
     assert hosts.now - began == pytest.approx(100 + 100 + 60, abs=2)
+
+
+def waiting_jobs(hosts: Hosts) -> list[str]:
+    hosts.wait(1)
+    (answer,) = hosts.told(BeatAnswer, hosts.send(Beat("n0", "i", 0), b"n0"))
+    return answer.waiting
+
+
+@pytest.mark.parametrize(("snapshots", "jobs"), [(True, ["job"]), (False, [])])
+def test_the_other_hosts_hear_of_a_wait_for_as_long_as_it_lasts(snapshots: bool, jobs: list[str]) -> None:
+    hosts = Hosts(snapshots=snapshots)
+    assert waiting_jobs(hosts) == []
+    hosts.cut()
+    assert waiting_jobs(hosts) == jobs
+    hosts.mend()
+    assert waiting_jobs(hosts) == []
+
+
+def test_the_other_hosts_hear_of_the_wait_for_a_replacement() -> None:
+    hosts = Hosts(timeout="0.1")
+    hosts.cut()
+    hosts.send(WorkersStopped(hosts.job.request, "job", 0), b"n0")
+    hosts.wait(20)
+    assert (hosts.job.state, waiting_jobs(hosts)) == ("PENDING", ["job"])

@@ -73,13 +73,17 @@ class Beat(Message, frozen=True):
 
 
 class BeatAnswer(Message, frozen=True):
-    """The answer to a heartbeat. If ``known`` is false, the sender introduces itself again."""
+    """The answer to a heartbeat. If ``known`` is false, the sender introduces itself again.
+
+    ``waiting``: from the coordinator, the jobs that may have snapshots on this node and wait for another one.
+    """
 
     type_id = 5
     direction = "lighthouse -> agent"
     epoch: Count
     sequence: Count
     known: bool
+    waiting: list[Name] = []
 
 
 class DrainNode(Message, frozen=True):

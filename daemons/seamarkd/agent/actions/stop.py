@@ -110,6 +110,10 @@ class Stopper:
         """Cancels the emergency checkpoint of a job that is being stopped."""
         await self._tell_writer(job, skip=True)
 
+    async def save_while_waiting(self, job: str, *, waits: bool) -> None:
+        """Starts or cancels the emergency checkpoint of a job that waits for a host."""
+        await self._tell_writer(job, waiting=waits)
+
     def must_save(self, job: str, running: RunningJob) -> bool:
         """Whether the job's snapshots must be saved before their memory is freed."""
         return self._core.stops.wants_save(job) and has_save_order(running.memory)

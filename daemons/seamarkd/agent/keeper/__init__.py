@@ -20,7 +20,8 @@ descriptor comes with a short packet.
     acknowledge {slot, incarnation}                 acknowledged
     stop {grace, final, hasty, save}                stopped {left, unsaved}; a final stop waits for the `writer`, and
                                                     then the keeper ends
-    writer {env | grace | skip}                     writer; sets its environment, starts it before a stop, or ends it
+    writer {env | grace | skip | waiting}           writer; sets its environment, starts it before a stop, ends it, or
+                                                    starts and ends it for a job that waits for a host
     imports                                         imports + a file with a worker's imports, unless it is importing
     warm {workers, imports}                         warming; standby processes for expected workers make these imports
     spares                                          spares {ready}

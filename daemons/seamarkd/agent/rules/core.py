@@ -14,6 +14,7 @@ from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
+    BeatAnswer,
     Cause,
     Complete,
     Completed,
@@ -68,6 +69,7 @@ from seamarkd.agent.rules.spares import Spares
 from seamarkd.agent.rules.state import Job, Node, ProcessId, Worker
 from seamarkd.agent.rules.stops import Stops
 from seamarkd.agent.rules.stores import Stores
+from seamarkd.agent.rules.waiting import Waiting
 from seamarkd.agent.rules.workers import Workers
 
 
@@ -89,6 +91,7 @@ class Agent:
         self.spares = Spares(self.node, self.stops)
         self.sessions = Sessions(self.node)
         self.signals = Signals(self.node)
+        self.waiting = Waiting(self.node)
 
     # --- the coordinator -----------------------------------------------------------------------------------
 
@@ -97,6 +100,8 @@ class Agent:
         match message:
             case Acknowledged():
                 return self.answered(message.request)
+            case BeatAnswer():
+                return self.waiting.heard(now, message.waiting)
             case PrepareJob():
                 return [*self.spares.take(message.spec), *self.stores.prepare(message)]
             case Roster():

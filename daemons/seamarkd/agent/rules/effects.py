@@ -156,6 +156,13 @@ class SkipSave(Struct, frozen=True):
     job: str
 
 
+class SaveWhileWaiting(Struct, frozen=True):
+    """Start the emergency checkpoint of a job that waits for a host, or cancel it because the job continues."""
+
+    job: str
+    waits: bool
+
+
 Effect: TypeAlias = (
     ToLighthouse
     | ToCoordinator
@@ -177,4 +184,5 @@ Effect: TypeAlias = (
     | StopJobHere
     | EndGrace
     | SkipSave
+    | SaveWhileWaiting
 )

@@ -26,6 +26,7 @@ from seamark._base.environment import (
     MIRROR_INTERFACE,
     REQUIRE_RESUME,
     RESUME_STEP,
+    SAVE_WHILE_WAITING,
     SEPARATE_STDERR,
     STOP_IF_DIFFERENT,
     STOPPED_TIMEOUT,
@@ -35,6 +36,7 @@ from seamark._base.environment import (
     outage_timeout,
     timeout_setting,
 )
+from seamark._objects.credentials import FIRST_ACCESS
 from seamark._objects.locations import problem_with
 from seamark._worker.hangs.stall_timeouts import StallSettings
 from seamark._worker.state_settings import StateSettings
@@ -175,6 +177,7 @@ def worker_environment(
     try:
         timeout_setting(env, HOST_TIMEOUT)
         timeout_setting(env, STOPPED_TIMEOUT)
+        timeout_setting(env, SAVE_WHILE_WAITING)
         StallSettings.read(env)
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})
@@ -184,6 +187,6 @@ def worker_environment(
         raise click.UsageError(str(problem)) from None
     # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
-    for name in (*OF_OPTIONS, COMMAND, WORKER, CHOSEN_THREADS):
+    for name in (*OF_OPTIONS, COMMAND, WORKER, CHOSEN_THREADS, FIRST_ACCESS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})

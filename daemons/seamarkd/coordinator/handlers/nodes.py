@@ -30,6 +30,7 @@ from seamarkd.coordinator.model.cluster import Cluster, Node
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.name_claims import NameClaims, in_use
+from seamarkd.coordinator.model.silent_hosts import nodes_that_wait
 
 SILENT_KEPT = 3_600.0
 """Seconds without a heartbeat after which an idle node is forgotten. If it returns, it counts as a new node."""
@@ -68,6 +69,8 @@ class Nodes:
         """Nodes that may have a new connection and were not yet asked to introduce themselves."""
         self._asked_at = -math.inf
         self._claims = NameClaims()
+        self._waiting: dict[str, list[str]] = {}
+        """``BeatAnswer.waiting`` by node."""
 
     def hello(self, now: float, route: bytes, hello: NodeHello, guest: str = "") -> list[Effect]:
         """Registers a node. Its agent sends this when the node is new, or after the agent or coordinator restarts."""
@@ -166,7 +169,16 @@ class Nodes:
             node.last_beat = now
             node.problems = [*self._claims.problems(now, beat.node, node), *beat.problems]
             order = self._repeat_drain_order(beat.node)
-        return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known)), *order]
+        # Release 0.1.0 names no software, and would refuse the field.
+        waiting = self._waiting.get(beat.node, []) if node is not None and node.software else []
+        return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known, waiting)), *order]
+
+    def note_waiting_jobs(self) -> None:
+        """Finds the jobs that wait for a node. The answers to heartbeats tell their other nodes, which then save."""
+        self._waiting = {}
+        for name, job in self._cluster.jobs.items():
+            for node in nodes_that_wait(job):
+                self._waiting.setdefault(node, []).append(name)
 
     def ask_again(self, nodes: Iterable[str]) -> None:
         """Asks these nodes to introduce themselves again: they report their workers, and get their orders."""

@@ -41,3 +41,12 @@ def is_awaited(now: float, job: Job, node: str, silence: float) -> bool:
     if not waits_for_hosts(job) or node not in slots_by_node(job):
         return False
     return node in job.waits.silent_since or silence < host_timeout(now, job)
+
+
+def nodes_that_wait(job: Job) -> set[str]:
+    """Returns the nodes that may have the job's snapshots while it waits for a silent host or for a replacement."""
+    if not (job.tracked or job.trainings):
+        return set()
+    if job.state == "PENDING":
+        return job.former_nodes
+    return slots_by_node(job).keys() - job.waits.silent_since.keys() if job.waits.silent_since else set()

@@ -100,6 +100,20 @@ def test_a_writer_that_hangs_does_not_hold_the_job(tmp_path: Path, end: str, why
     play(scenario())
 
 
+def test_the_writer_of_a_wait_ends_with_the_wait_or_becomes_the_last_one(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with job(tmp_path) as (session, _):
+            await session.client.tell_writer(waiting=True)
+            (first,) = await session.printed("writer")
+            await session.client.tell_writer(waiting=False)
+            await until(lambda: not running(int(first)), "the first writer's end")
+            await session.client.tell_writer(waiting=True)
+            assert await session.client.stop(0, final=False) == await session.client.stop(0) == []
+            assert ((await session.printed("writer"))[2:], session.client.unsaved) == (["saved"], "")
+
+    play(scenario())
+
+
 def test_the_writer_of_a_drain_ends_if_the_job_goes_on(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with job(tmp_path) as (session, _):

@@ -77,6 +77,7 @@ NEW = {
     *("Beat.problems", "NodeStatus.problems", "NodeStatus.host"),
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
     "CoordinatorStatus.incarnation",
+    "BeatAnswer.waiting",
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
     *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport", "TrainingReport", "OutageReport"),

@@ -418,6 +418,8 @@ class Keeper:
     def _on_writer(self, connection: Connection, request: Message) -> None:
         if "env" in request:
             self._writer.env = environment(request)
+        elif "waiting" in request:
+            self._writer.set_waiting(time.monotonic(), flag(request, "waiting"))
         elif flag(request, "skip"):
             self._writer.skip(time.monotonic())
         else:

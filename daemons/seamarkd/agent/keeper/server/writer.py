@@ -17,7 +17,7 @@ from ..base.memory import AFTER_EXEC, MEMORY_FD, has_save_order
 from ..base.processes import Signal, send_signals
 from .job_code import JobCode
 
-MODULE = "seamark._storage.last_save"
+MODULE, WAITING = "seamark._storage.last_save", "--waiting"
 # As in seamark._base.environment.
 SAVE_TIMEOUT, DEFAULT_SECONDS, MOST_SECONDS = "SEAMARK_SAVE_TIMEOUT", 30.0, 86_400.0
 SAVE_PERIODS = 10
@@ -57,6 +57,8 @@ class Writer:
         self._stdin: int | None = None
         self._is_last = False
         """Whether the job is ending on this node, so that no further writer will be started."""
+        self._is_for_wait = False
+        """Whether the writer runs only because the job waits for a host."""
 
     @property
     def is_awaited(self) -> bool:
@@ -66,7 +68,18 @@ class Writer:
     def begin_early(self, workers_end_at: float) -> None:
         """Start the writer when the workers are asked to exit. It is killed if no final stop follows in time."""
         if not self._is_last and self._start():
-            self.deadline = workers_end_at + self.timeout
+            self.deadline, self._is_for_wait = workers_end_at + self.timeout, False
+
+    def set_waiting(self, now: float, waits: bool) -> None:
+        """Start the writer because the job waits for a host, or kill it because that host is back.
+
+        If the job ends meanwhile, this writer becomes the final one, so that its upload does not begin again.
+        """
+        if waits and not self._is_last and not self._pid:
+            self.deadline, self._is_for_wait = None, True
+            self._start(WAITING)
+        elif not waits and self._is_for_wait:
+            self.call_off(now)
 
     def call_off(self, now: float) -> None:
         """Kill a writer that was started early, because the job continues on this node."""
@@ -127,21 +140,21 @@ class Writer:
             os.close(self._stdin)
             self._stdin = None
 
-    def _start(self) -> bool:
+    def _start(self, *options: str) -> bool:
         """Start a writer if one is needed and none runs. Returns whether one is needed."""
         if not has_save_order(self._memory):
             return False
         if not self._pid:
             self.problem = ""
             try:
-                self._pid = self._spawn()
+                self._pid = self._spawn(*options)
                 self.pids.add(self._pid)
             except OSError as error:
                 self.close()
                 self._failed(f"could not be started: {error}")
         return True
 
-    def _spawn(self) -> int:
+    def _spawn(self, *options: str) -> int:
         self._code.restore()
         # The files in the job's directory must not hide the modules that the writer imports.
         env = {**self.env, **self._code.variables(self.env), MEMORY_FD: str(AFTER_EXEC), "PYTHONSAFEPATH": "1"}
@@ -149,7 +162,7 @@ class Writer:
         try:
             return os.posix_spawn(
                 sys.executable,
-                [sys.executable, "-m", MODULE],
+                [sys.executable, "-m", MODULE, *options],
                 env,
                 file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0), (os.POSIX_SPAWN_DUP2, self._memory, AFTER_EXEC)],
                 setpgroup=0,

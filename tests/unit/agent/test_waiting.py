@@ -1,0 +1,51 @@
+"""A node saves the snapshots of a job that waits for another host."""
+
+from __future__ import annotations
+
+import pytest
+
+from seamark.protocol.messages import BeatAnswer, PrepareJob
+from seamarkd.agent.rules.core import Agent
+from seamarkd.agent.rules.effects import SaveWhileWaiting
+from support.job_specs import job_spec
+
+
+def agent(delay: str = "") -> Agent:
+    core = Agent("here", lambda: "i0")
+    core.from_coordinator(0.0, PrepareJob(3, job_spec(env={"SEAMARK_SAVE_WHILE_WAITING": delay}), store=False))
+    return core
+
+
+def orders(core: Agent, seconds: str) -> dict[int, bool]:
+    """The orders by their second. In ``seconds``, w is an answer that names the job, and . one that does not."""
+    answers = (BeatAnswer(1, 1, True, ["job", "unknown"] * (letter == "w")) for letter in seconds)
+    found = ((now, effect) for now, answer in enumerate(answers) for effect in core.from_coordinator(now, answer))
+    return {now: effect.waits for now, effect in found if isinstance(effect, SaveWhileWaiting)}
+
+
+@pytest.mark.parametrize(
+    ("delay", "seconds", "expected"),
+    [
+        ("", "wwwwwwwwww", {5: True}),
+        ("", "www.....www.....", {}),
+        ("", "www..wwwww", {5: True}),
+        ("2", "wwww....wwww", {2: True, 10: True}),
+        ("none", "w" * 100, {}),
+        ("soon", "wwwwww", {5: True}),
+    ],
+)
+def test_each_longer_wait_starts_one_save(delay: str, seconds: str, expected: dict[int, bool]) -> None:
+    assert orders(agent(delay), seconds) == expected
+
+
+def test_ranks_that_continue_end_the_save() -> None:
+    core = agent()
+    core.node.jobs["job"].workers["i0"] = None  # type: ignore[assignment]
+    assert orders(core, "wwwwww.....") == {5: True, 9: False}
+
+
+def test_a_silent_master_is_a_wait_too() -> None:
+    core = agent()
+    assert core.waiting.check_master(100.0) == [], "it has never answered"
+    core.waiting.heard(100.0, [])
+    assert [now for now in range(101, 120) if core.waiting.check_master(now)] == [108]
