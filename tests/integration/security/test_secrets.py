@@ -13,14 +13,15 @@ import psutil
 import pytest
 
 from seamark.protocol.keys import read
-from support.standalone import TORCH, Run, standalone, wait_for
+from support.spot_machines import Machine, saved_steps
+from support.standalone import TORCH, Run, descendants_of, standalone, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
 TOKEN, PASSWORD = "marked-token-51c7", "marked-password-88e0"
 SECRETS = {"API_TOKEN": TOKEN, "HTTPS_PROXY": f"http://ann:{PASSWORD}@proxy.invalid:3128"}
-WHILE_IT_RUNS = ("*/coordinator.db*", "*/agents/*/jobs/job.json", "*/manifest.db*")
+WHILE_IT_RUNS = ("*/coordinator.db*", "*/agents/*/jobs/job.json")
 """Files that have a job's environment until it has ended: it may have to be started again."""
 
 SCRIPT = """
@@ -131,3 +132,18 @@ def test_a_standalone_job_leaves_no_environment(tmp_path: Path) -> None:
             (tmp_path / "fail").touch()
             assert run.finish() == 3, run.text()
     assert files_with(tmp_path / "s", [TOKEN, PASSWORD], but=("*/logs/rank_*.log",)) == set()
+
+
+def test_a_killed_standalone_job_leaves_no_environment(tmp_path: Path) -> None:
+    with Machine(
+        str(tmp_path / "checkpoints"), ranks=1, pod=SECRETS | {"PET_STANDALONE": "1", "EPOCHS": "12"}
+    ) as machine:
+        machine.wait(lambda: saved_steps(str(tmp_path / "checkpoints")))
+        processes = descendants_of(str(machine.home))
+        for action in (psutil.Process.suspend, psutil.Process.kill):
+            for process in processes:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    action(process)
+        assert list(machine.home.rglob("manifest.db"))
+        assert [files_with(place, [TOKEN, PASSWORD]) for place in (machine.home, tmp_path)] == [set(), set()]
+        assert "killed" in machine.seamark("why")

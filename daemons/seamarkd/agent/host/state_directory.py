@@ -57,7 +57,8 @@ class JobRecords:
 
     Args:
         directory: made with mode 0700 if missing: the workers' environment may hold secrets.
-        standalone: the jobs end with this process, and no later agent reads these records.
+        standalone: the jobs end with this process, and no later agent reads their records. These are therefore not
+            written, so that no secret stays on the disk after a kill.
     """
 
     def __init__(self, directory: Path, *, standalone: bool = False) -> None:
@@ -68,6 +69,8 @@ class JobRecords:
 
     def write(self, record: JobRecord) -> None:
         """Replaces the job's record. An error goes to the log, and does not stop the job."""
+        if self._is_standalone:
+            return
         path = self._path(record.job.name)
         temporary = path.with_suffix(UNFINISHED)
         try:
@@ -75,8 +78,7 @@ class JobRecords:
             temporary.write_bytes(to_json(record))
             os.rename(temporary, path)
         except OSError as error:
-            level = logging.INFO if self._is_standalone else logging.ERROR
-            log.log(level, "job %s: can't write its record: %s", record.job.name, error)
+            log.error("job %s: can't write its record: %s", record.job.name, error)
 
     def remove(self, job: str) -> None:
         """Removes the record of a job that has ended on this node."""

@@ -9,12 +9,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from seamark._base.disk_space import free_bytes, is_out_of_room
 from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import private
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import on_clock, over
+from seamarkd.coordinator.model.job import on_clock, over, without_environment
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.changes import Change
 from seamarkd.coordinator.storage.sqlite import FREE_BYTES, Database
@@ -26,6 +28,9 @@ class StandaloneDatabase(Database):
 
     If the disk has no room for that, a copy in the directory ``scratch`` answers all reads. Each write then tries to
     open the real file, and fails until that succeeds. So nothing counts as stored that is only in the copy.
+
+    It never stores the job's environment, which may have credentials: no later coordinator restarts this job, and
+    nothing would delete them after a kill.
 
     Raises:
         StateError: the database can't be used for another reason than a full disk.
@@ -47,7 +52,7 @@ class StandaloneDatabase(Database):
     def commit(self, batch: Iterable[Persist | DeleteJob], records: Iterable[ShardChanges] = ()) -> None:
         """Writes these changes in one transaction; see `Database.commit`."""
         self._open_wanted()
-        batch, records = list(batch), list(records)
+        batch, records = [*map(_without_secrets, batch)], list(records)
         try:
             super().commit(batch, records)
         except DatabaseFileError:
@@ -90,6 +95,12 @@ class StandaloneDatabase(Database):
 
     def _no_room(self) -> str:
         return f"the disk of {self._wanted.parent} is full: free some space"
+
+
+def _without_secrets(item: Persist | DeleteJob) -> Persist | DeleteJob:
+    if isinstance(item, DeleteJob):
+        return item
+    return replace(item, record=replace(item.record, spec=without_environment(item.record.spec)))
 
 
 def _opened(path: Path) -> Database:
