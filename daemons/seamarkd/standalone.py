@@ -52,7 +52,7 @@ from seamarkd.lighthouse import nodes
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.unexpected import report_unexpected
-from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, run_directory_of
+from seamarkd.standalone_jobs import ADDRESS_FILE, events_address_of, lighthouse_address_of, run_directory_of
 
 EPOCH = 1
 """The epoch of standalone daemons. It is constant because they are never restarted."""
@@ -250,7 +250,7 @@ class Standalone(EmbeddedDaemons):
         return f"ipc://{self._run}/coordinator"
 
     async def _serve(self, context: zmq.Context[Any]) -> None:
-        requests, events = lighthouse_address_of(self.coordinator), f"ipc://{self._run}/events"
+        requests, events = lighthouse_address_of(self.coordinator), events_address_of(self.coordinator)
         database = StandaloneDatabase(self._state / "manifest.db", self._run)
         await self._clean_up_killed_run()
         beat_interval = nodes.BEAT_INTERVAL if self._host else BEAT_INTERVAL

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from seamark.protocol.default_addresses import listens
@@ -24,6 +25,21 @@ def running_coordinator(state: Path) -> str:
     directory = run_directory_of(state / ADDRESS_FILE)
     runs = directory is not None and listens(directory / "coordinator")
     return f"ipc://{directory}/coordinator" if runs else ""
+
+
+def running_jobs(home: Path) -> dict[str, str]:
+    """The coordinators' addresses of the running jobs in the directory of all standalone jobs, newest first."""
+    found = []
+    for path in home.glob(f"*/{ADDRESS_FILE}"):
+        # The job may end meanwhile.
+        with contextlib.suppress(FileNotFoundError):
+            found.append((path.stat().st_mtime, path.parent.name, running_coordinator(path.parent)))
+    return {job: address for _, job, address in sorted(found, reverse=True) if address}
+
+
+def events_address_of(coordinator: str) -> str:
+    """The address of the lighthouse's events, for the coordinator's address of a standalone job."""
+    return f"{coordinator.removesuffix('coordinator')}events"
 
 
 def lighthouse_address_of(coordinator: str) -> str:

@@ -28,7 +28,7 @@ from seamarkd.web.access import cookie_name, cookie_of, cookie_valid, host_allow
 from seamarkd.web.job_view import job_view
 from seamarkd.web.live import Streams
 from seamarkd.web.node_view import node_view
-from seamarkd.web.overview import node_lines, overview
+from seamarkd.web.overview import empty_overview, node_lines, overview
 from seamarkd.web.rendering import regions, whole_page
 from seamarkd.web.suite_view import SuiteView
 from seamarkd.web.time_view import TimeView, first_day, time_view
@@ -75,9 +75,11 @@ class Pages:
         """
 
     async def overview(self, _: Request) -> Page:
+        if (choice := self._suite.choice).nothing:
+            return Page("overview.html", {"view": empty_overview(choice.nothing, choice.note)})
         coordinator, lighthouse = await self._suite.statuses()
         view = overview(coordinator, lighthouse, await self._suite.explained_faults(), self._suite.exposed)
-        return Page("overview.html", {"view": view})
+        return Page("overview.html", {"view": view._replace(notes=[*view.notes, *filter(None, [choice.note])])})
 
     async def nodes(self, request: Request) -> Page:
         coordinator, lighthouse = await self._suite.statuses()
@@ -162,7 +164,13 @@ def application(suite: SuiteView, token: str, names: Collection[str], *, token_f
     """
     pages, streams = Pages(suite), Streams(suite)
 
-    def route(path: str, build: Build) -> Route:
+    def route(path: str, content: Build) -> Route:
+        async def build(request: Request) -> Page:
+            suite.find_daemons()
+            if suite.choice.nothing and path != "/":
+                raise UnreachableError(suite.choice.nothing)
+            return await content(request)
+
         async def answer(request: Request) -> Response:
             if "text/event-stream" in request.headers.get("accept", ""):
                 address = f"{request.url.path}?{request.url.query}"

@@ -33,10 +33,13 @@ class DaemonLink:
         self._channel = Channel(socket, self._received, server=self._address)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
+        self._is_closed = False
         self._release = ""
         """The release of the daemon that sent the last message; empty for release 0.1.0."""
 
     def close(self) -> None:
+        """Closes the connection. Requests that are under way get no answer."""
+        self._is_closed = True
         self._channel.close()
 
     async def ask(self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
@@ -51,7 +54,7 @@ class DaemonLink:
         future = self._waiting[request] = loop.create_future()
         deadline = loop.time() + timeout
         try:
-            while (left := deadline - loop.time()) > 0:
+            while (left := deadline - loop.time()) > 0 and not self._is_closed:
                 self._channel.send(make(request))
                 await asyncio.wait({future}, timeout=min(left, REPEAT_INTERVAL))
                 if future.done():

@@ -25,12 +25,22 @@ NICENESS = 5
 
 @click.command()
 @click.option("--address", help="Address on which the web UI listens, HOST:PORT. Default: web.address.")
+@click.option("--job", default="", metavar="NAME", help="Show this job, which runs without a cluster.")
 @click.option("--link", is_flag=True, help="Print the login URL, which includes the token, and exit.")
 @daemon.options
 def command(
-    address: str | None, link: bool, config: Path | None, insecure: bool, log_level: str | None, log_format: str | None
+    address: str | None,
+    job: str,
+    link: bool,
+    config: Path | None,
+    insecure: bool,
+    log_level: str | None,
+    log_format: str | None,
 ) -> None:
     """Show the nodes, jobs, faults and logs of the cluster in a read-only web UI.
+
+    Without a cluster, it shows the newest job that runs on this host, and the next one after that has ended. For a job
+    on several hosts, start it on the master.
 
     On loopback, the cluster's owner needs no token, unless web.token_for_all is set. All others log in with the token
     that --link prints.
@@ -63,7 +73,7 @@ def command(
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         os.nice(NICENESS)
         listener = listen(host, port)
-        suite = SuiteView(context, chosen)
+        suite = SuiteView(context, chosen, job)
         served = WebServer(listener, application(suite, token, own_names(chosen), token_for_all=token_for_all), suite)
         own = is_loopback(host) and not token_for_all
         who = "its owner, and to others with the token" if own else "visitors with the token"

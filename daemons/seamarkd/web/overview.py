@@ -86,6 +86,8 @@ class Overview(NamedTuple):
     node_count: int
     nodes_with_problem: int
     slots: str
+    has_daemons: bool = True
+    """False if neither a cluster nor a job runs on this host."""
 
 
 def overview(
@@ -123,6 +125,11 @@ def overview(
         nodes_with_problem=sum(node.bad for node in nodes),
         slots=f"{sum(node.used for node in capacity)} of {sum(node.slots for node in capacity)}",
     )
+
+
+def empty_overview(*notes: str) -> Overview:
+    """Builds the overview page of a host on which neither a cluster nor a job runs."""
+    return Overview([], [], [], "Nothing runs here", [*filter(None, notes)], False, [], 0, [], [], 0, 0, "", False)
 
 
 def _title(problems: int, warned: int, failed: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -40,7 +41,6 @@ from seamark.protocol.messages import (
 from seamark.protocol.sockets import connect, make_socket
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import on_one_clock
-from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
 from seamarkd.remote.addresses import exposed, on_this_host
 from seamarkd.remote.errors import RefusedError, UnreachableError
@@ -50,6 +50,7 @@ from seamarkd.views.failures import dates_of, published_at
 from seamarkd.web.daemon_link import DaemonLink
 from seamarkd.web.recent_faults import Fault, RecentFaults
 from seamarkd.web.shared_answers import SharedAnswers
+from seamarkd.web.targets import Choice, Target, Targets
 
 FRESH = 0.9
 """Seconds for which a daemon's reply is cached. Open pages are rendered once per second."""
@@ -80,33 +81,53 @@ class JobHistory(NamedTuple):
 
 
 class SuiteView:
-    """The web UI's caching client for a cluster's daemons. It must be created on the event loop."""
+    """The web UI's caching client for a cluster's daemons. It must be created on the event loop.
 
-    def __init__(self, context: zmq.Context[Any], settings: Settings) -> None:
-        key = settings.key_for_questions()
-        self._coordinator = DaemonLink(context, settings.coordinator.address, key)
-        self._lighthouse = DaemonLink(context, settings.lighthouse.address, key)
-        socket = make_socket(context, zmq.SUB)
-        socket.subscribe(b"")
-        events = connectable(settings.lighthouse.events)
-        connect(socket, events, key)
-        self._events = Channel(socket, self._on_event, server=events, one_leader=True)
-        self._answers = SharedAnswers()
+    Without a cluster, it shows a standalone job: the one named ``job``, or else the newest.
+    """
+
+    def __init__(self, context: zmq.Context[Any], settings: Settings, job: str = "") -> None:
+        self._context, self._targets, self._looked_at = context, Targets(settings, job), -math.inf
+        self._exposed = exposed(settings)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         """The running background tasks, keyed by (kind of task, job)."""
-        self._offset = time.time() - time.monotonic() if on_this_host(settings.lighthouse.address) else None
-        self._is_local = self._offset is not None and len(each_address(settings.lighthouse.address)) == 1
-        """Whether the only lighthouse runs on this host, so that it always shares this host's clock."""
+        self.choice = Choice(self._targets.cluster)
+        self._connect(self.choice.target)
         self.changed = asyncio.Event()
         """An ``asyncio.Event`` that is set, and then replaced, when the next lighthouse event arrives."""
-        self.faults = RecentFaults()
-        self.exposed = exposed(settings)
         self.closed = False
+
+    def _connect(self, target: Target) -> None:
+        self._coordinator = DaemonLink(self._context, target.coordinator, target.key)
+        self._lighthouse = DaemonLink(self._context, target.lighthouse, target.key)
+        socket = make_socket(self._context, zmq.SUB)
+        socket.subscribe(b"")
+        connect(socket, target.events, target.key)
+        self._events = Channel(socket, self._on_event, server=target.events, one_leader=True)
+        self._answers = SharedAnswers()
+        self._offset = time.time() - time.monotonic() if on_this_host(target.lighthouse) else None
+        self._is_local = self._offset is not None and len(each_address(target.lighthouse)) == 1
+        """Whether the only lighthouse runs on this host, so that it always shares this host's clock."""
+        self.faults = RecentFaults()
+        self.exposed = [] if target.job else self._exposed
+
+    def find_daemons(self) -> None:
+        """Updates ``choice``, at most once a second, and connects to its daemons. Call it before each page."""
+        if self.closed or (now := time.monotonic()) < self._looked_at + FRESH:
+            return
+        shown = self.choice.target
+        self.choice, self._looked_at = self._targets.look(shown), now
+        if self.choice.target != shown:
+            self._disconnect()
+            self._connect(self.choice.target)
 
     def close(self) -> None:
         """Ends the connections, and wakes the pages that wait for a change."""
         self.closed = True
         self._announce_change()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         for task in list(self._tasks.values()):
             task.cancel()
         for link in (self._coordinator, self._lighthouse, self._events):

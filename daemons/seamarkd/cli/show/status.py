@@ -25,7 +25,7 @@ from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.remote.addresses import accepts_connections, exposed
 from seamarkd.remote.client import ask, ask_both, how_to_start
-from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, running_coordinator
+from seamarkd.standalone_jobs import lighthouse_address_of, running_jobs
 from seamarkd.views.status import NO_SUITE, Report, assess, without_suite
 
 if TYPE_CHECKING:
@@ -123,11 +123,8 @@ def unfolded(console: Console, report: Group) -> str:
 def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> Report:
     """The report for the configured cluster, or for the standalone jobs if no cluster runs on this host."""
     if isinstance(coordinator, str) and isinstance(lighthouse, str) and _not_started(settings):
-        addresses = {
-            path.parent.name: running_coordinator(path.parent)
-            for path in standalone_directory().glob(f"*/{ADDRESS_FILE}")
-        }
-        jobs = {job: ask_both(at, lighthouse_address_of(at), None) for job, at in sorted(addresses.items()) if at}
+        addresses = running_jobs(standalone_directory())
+        jobs = {job: ask_both(at, lighthouse_address_of(at), None) for job, at in sorted(addresses.items())}
         orphaned = {job for orphans in without_agents(settings.run_directory) for job in orphans.jobs}
         address = settings.lighthouse.address
         why = no_permission(address)
