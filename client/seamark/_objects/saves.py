@@ -10,6 +10,8 @@ from typing import NamedTuple
 NAME = re.compile(r"(step|snapshot)_(\d{8,})\.(\w*)\.([\w-]+)\.of-(\d+)\.job-(\d+)\.([0-9a-f]{16})")
 PIN = re.compile(r"step_(\d{8,})\.keep")
 """An empty file with this name keeps a step from being deleted, also in an ordinary directory."""
+ROLLBACK = "resumed-from-{step}"
+"""An empty file with this name records that ``--resume-step`` has taken effect, also in an ordinary directory."""
 
 
 class Upload(NamedTuple):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from support.spot_machines import saved_steps
 from support.trials import ABORTED, KILLED, SCRIPT, read
 
 pytestmark = pytest.mark.timeout(400)
@@ -17,12 +18,33 @@ def restart_and_resume(trial, home, script, set_up, step):
     assert [trial(home, script, variables=variables, **order) for order in orders] == [KILLED, KILLED, 0, 0], read(home)
 
 
-@pytest.mark.parametrize(("arguments", "runs"), [("", 1), ("id=f'own{os.getpid()}'", 3)])
+@pytest.mark.parametrize(("arguments", "runs"), [("", 1), ("resume=False", 1), ("id=f'own{os.getpid()}'", 3)])
 def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, script, arguments, runs):
     pytest.importorskip("wandb")
     restart_and_resume(trial, tmp_path, script, f"import wandb\nwandb.init({arguments})", "wandb.log({'total': total})")
-    ids = [path.name.rpartition("-")[2] for path in tmp_path.glob("wandb/offline-run-*")]
+    ids = wandb_ids(tmp_path)
     assert (len(ids), len(set(ids))) == (3, runs)
+    assert ("W&B begins another run" in read(tmp_path)) == (runs > 1)
+
+
+def wandb_ids(home):
+    return [path.name.rpartition("-")[2] for path in sorted(home.glob("wandb/offline-run-*"))]
+
+
+@pytest.mark.parametrize("arguments", ["", "id='own', resume='allow'"])
+def test_a_rollback_begins_one_new_wandb_run_or_names_the_lost_points(trial, tmp_path, script, arguments):
+    pytest.importorskip("wandb")
+    script.write_text(f"import wandb\nwandb.init({arguments})\n{SCRIPT}")
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    assert trial(tmp_path, script, variables=variables, kill_at=13) == KILLED
+    assert trial(tmp_path, script, variables=variables, ends_job=True) == 0
+    (saved,) = saved_steps(str(tmp_path))
+    variables["SEAMARK_RESUME_STEP"] = str(saved.step)
+    assert trial(tmp_path, script, variables=variables, kill_at=5) == KILLED
+    assert ("W&B keeps the points" if arguments else "begins a new W&B run") in read(tmp_path)
+    assert trial(tmp_path, script, variables=variables) == 0
+    first, second, third = wandb_ids(tmp_path)
+    assert (first == second, second) == (bool(arguments), third)
 
 
 def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shortening import listed
+from seamark._objects.saves import ROLLBACK
 from seamark._storage.disk.reader import StateReader
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Template
@@ -50,4 +51,4 @@ def confirm(directory: StateDirectory, step: int) -> None:
 
 
 def _marker(step: int) -> str:
-    return f"resumed-from-{step}"
+    return ROLLBACK.format(step=step)

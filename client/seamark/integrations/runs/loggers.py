@@ -15,9 +15,15 @@ from collections.abc import Callable
 from typing import Any
 
 from seamark._base.after_import import AfterImport
+from seamark._base.environment import RESUME_STEP
 from seamark._base.patching import after_call, patch
+from seamark._objects.locations import any_store
+from seamark._objects.saves import ROLLBACK
 from seamark._worker.notices import tell_user
 from seamark.integrations.runs.run import RUN
+
+LATER_RUN = "after a rollback"
+"""Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
 
 _counts = Counter[str]()
 _trials: list[weakref.ref[Any]] = []
@@ -67,24 +73,66 @@ def _patch_wandb(wandb: Any) -> None:
         if wandb.run is not None and not named.get("reinit"):
             return original(*arguments, **named)
         (name, first), settings = _next_run("wandb"), named.get("settings") or {}
+        first, new_at = _after_rollback(name, first) if first else (None, 0)
 
         def given(option: str, setting: str) -> Any:
             value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, None)
-            return next(
-                (v for v in (named.get(option), value, os.environ.get(f"WANDB_{setting.upper()}")) if v is not None),
-                None,
-            )
+            # For W&B, resume=False is the same as no value.
+            return named.get(option) or value or os.environ.get(f"WANDB_{setting.upper()}") or None
 
         is_free = given("resume", "resume") in (None, "allow") and given("id", "run_id") in (None, first)
-        if first and is_free and not any(given(option, option) for option in ("resume_from", "fork_from")):
+        if (
+            first
+            and not new_at
+            and is_free
+            and not any(given(option, option) for option in ("resume_from", "fork_from"))
+        ):
             # The configuration may have a new port or the new name of the output directory.
             named = {"allow_val_change": True, **named, "id": first, "resume": "allow"}
         run = original(*arguments, **named)
         if name and isinstance(run.id, str):
-            RUN.note(name, run.id)
+            if first and (text := _wandb_note(first, run.id, new_at)):
+                tell_user(text)
+            # The old run stays the current one until the rollback has happened.
+            RUN.note(*((f"{name} {LATER_RUN}", [new_at, run.id]) if new_at else (name, run.id)))
         return run
 
     patch(wandb, "init", init)
+
+
+def _after_rollback(name: str, first: str) -> tuple[str, int]:
+    """Returns the id of the current W&B run, and the step of a ``--resume-step`` that needs a new run, or 0.
+
+    W&B drops points below a run's last step, and can rewind a run only in a preview that not all servers have.
+    """
+    step, later = RUN.notes.get(f"{name} {LATER_RUN}") or (0, "")
+    if step and _has_gone_back(step):
+        RUN.note(name, first := later)
+    # A scheduler repeats the option, which then has no effect. A trainer opens its loggers after the rollback.
+    wanted = int(os.environ.get(RESUME_STEP) or 0)
+    return first, wanted if wanted and (wanted != step or not _has_gone_back(wanted)) else 0
+
+
+def _has_gone_back(step: int) -> bool:
+    stores = (any_store(RUN.record.absolute(each.directory)) for each in RUN.saved)
+    return any(ROLLBACK.format(step=step) in store.listing().objects for store in stores)
+
+
+def _wandb_note(first: str, now: str, gone_back_to: int) -> str:
+    """Returns what the user must know if the W&B run ``now`` follows the run ``first``; empty if it continues that."""
+    if gone_back_to and now == first:
+        return (
+            f"W&B keeps the points of its run {first} after step {gone_back_to}, and drops new ones for the same "
+            "steps. To see them, give wandb.init another id, or none"
+        )
+    if gone_back_to:
+        return f"W&B drops points for steps that it has already, so --resume-step begins a new W&B run after {first}"
+    if now != first:
+        return (
+            "W&B begins another run at each restart, because wandb.init gets another id, or a setting that prevents "
+            "a resume. Without these, Seamark continues the first run"
+        )
+    return ""
 
 
 def _patch_mlflow(module: Any) -> None:
