@@ -10,8 +10,14 @@ workdir: .
 secrets:
   SEAMARK_SECRET: null
 setup: pip install -r requirements.txt # with seamark[buckets] in it
-# Before, the first line was: torchrun \
 run: |
+  # SkyPilot ends all hosts once one is lost, so save as soon as the cloud announces a preemption.
+  case $(grep -oiE '"cloud": *"[a-z]+"' <<<"$SKYPILOT_CLUSTER_INFO" | tr A-Z a-z) in
+    *'"aws"') export SEAMARK_AGENT_PREEMPTION_NOTICE=aws ;;
+    *'"gcp"') export SEAMARK_AGENT_PREEMPTION_NOTICE=google ;;
+    *'"azure"') export SEAMARK_AGENT_PREEMPTION_NOTICE=azure ;;
+  esac
+  # Before, the next line was: torchrun
   seamark run --auto-resume --checkpoint-dir s3://bucket/run \
     --nnodes $SKYPILOT_NUM_NODES --node-rank $SKYPILOT_NODE_RANK --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE \
     --master-addr $(echo "$SKYPILOT_NODE_IPS" | head -n 1) train.py

@@ -1,12 +1,43 @@
 # kubectl create secret generic seamark --from-literal=secret=$(openssl rand -hex 32)
+# Only a runtime can set a failure policy. With torch-distributed, a job ends after 6 failed or preempted containers.
+apiVersion: trainer.kubeflow.org/v1alpha1
+kind: TrainingRuntime
+metadata:
+  name: seamark
+  labels: {trainer.kubeflow.org/framework: torch}
+spec:
+  # This policy sets PET_NNODES, PET_NPROC_PER_NODE, PET_NODE_RANK, PET_MASTER_ADDR and PET_MASTER_PORT.
+  mlPolicy: {numNodes: 1, torch: {}}
+  template:
+    spec:
+      replicatedJobs:
+        - name: node
+          template:
+            metadata:
+              labels: {trainer.kubeflow.org/trainjob-ancestor-step: trainer}
+            spec:
+              backoffLimit: 20
+              # Only a failed pod is replaced, so that the others keep the snapshots in their memory.
+              podFailurePolicy:
+                rules:
+                  - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
+                  - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
+                  # Other codes are retried up to backoffLimit, such as 2: a host or the bucket can't be reached.
+                  - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78]}}
+              template:
+                spec:
+                  restartPolicy: Never
+                  terminationGracePeriodSeconds: 120
+                  containers:
+                    - name: node
+                      image: registry.example.org/train:latest
+---
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
   name: train
 spec:
-  # This runtime sets PET_NNODES, PET_NPROC_PER_NODE, PET_NODE_RANK, PET_MASTER_ADDR and PET_MASTER_PORT.
-  # By JobSet's defaults, a container restarts after every exit code but 0, until the job has had 6 failures.
-  runtimeRef: {name: torch-distributed}
+  runtimeRef: {name: seamark, kind: TrainingRuntime}
   trainer:
     numNodes: 4
     image: registry.example.org/train:latest
