@@ -236,7 +236,9 @@ class Arrival:
                 if sizes.get(path, 0) > size:
                     cut(path, size, sizes[path])
             has_size = sizes.get(path, os.path.getsize(path) if os.path.isfile(path) else 0)
-            short += [path] * (has_size < size and any(is_below(path, root) for root in restored.roots))
+            inside = (path.removeprefix(root) for root in restored.roots if is_below(path, root))
+            travels = any(not any(map(selection.is_forbidden, each.split("/"))) for each in inside)
+            short += [path] * (has_size < size and travels)
         torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
         for warning in self._warnings(restored, moment, short, torn):
             tell_user(warning)

@@ -1,0 +1,89 @@
+"""Finished runs that stay in a file system, of each kind of loop."""
+
+import os
+import subprocess
+
+import pytest
+import torch
+
+from seamark._storage.catalog import steps_in, trainings_in
+from support.standalone import SEAMARK, standalone
+
+TRANSFORMERS = """
+import torch, transformers
+class Net(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+rows = [{"x": torch.ones(2), "labels": torch.ones(1)}] * 16
+options = transformers.TrainingArguments("out", max_steps=6, report_to=[], use_cpu=True, save_strategy="no")
+(trainer := transformers.Trainer(Net(2, 1), options, train_dataset=rows)).train()
+torch.save(trainer.model.state_dict(), "final.pt")
+"""
+LIGHTNING = """
+import lightning, torch
+class Net(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 1)
+    def training_step(self, batch):
+        return self.layer(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+trainer = lightning.Trainer(max_steps=6, accelerator="cpu", logger=False, enable_checkpointing=False)
+trainer.fit(model := Net(), torch.utils.data.DataLoader(torch.ones(16, 2)))
+torch.save(model.state_dict(), "final.pt")
+"""
+FOLDS = """
+import os, sys, torch
+def train():
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    step = 0
+    while True:
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        if (step := step + 1) == 6:
+            return model
+train()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(9):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    if step == 7:
+        sys.exit()
+"""
+
+
+def job(home, text, *options):
+    (script := home / "work/train.py").parent.mkdir(exist_ok=True)
+    script.write_text(text)
+    prefix = ("env", "--chdir", str(script.parent))
+    with standalone(home, "--auto-resume", "--keep-finished", *options, script=script, prefix=prefix) as run:
+        assert run.finish(200) == 0, run.text()
+        return run.text()
+
+
+def kept_steps(home):
+    return [saved for training in trainings_in(str(home / "work")) for saved in steps_in(training)]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("text", [TRANSFORMERS, LIGHTNING], ids=["transformers", "lightning"])
+def test_a_trainer_begins_a_new_run_beside_the_finished_one(tmp_path, text):
+    job(tmp_path, text)
+    (first,) = kept_steps(tmp_path)
+    subprocess.run([*SEAMARK, "checkpoints", "export", first.directory, tmp_path / "weights.pt"], check=True)
+    torch.testing.assert_close(torch.load(tmp_path / "weights.pt"), torch.load(tmp_path / "work/final.pt"))
+    assert "nothing is started" in job(tmp_path, text, "--skip-if-finished")
+    output = job(tmp_path, text)
+    assert "This job begins a new one" in output
+    assert "continues from" not in output
+    assert [(saved == first, saved.step) for saved in kept_steps(tmp_path)] == [(True, 6), (False, 6)]
+    subprocess.run([*SEAMARK, "checkpoints", "delete", min(tmp_path.glob("work/_seamark-*"))], check=True)
+    assert [saved.directory for saved in kept_steps(tmp_path)] == [f"{first.directory}.2"]
+
+
+def test_each_custom_loop_has_a_final_checkpoint_or_the_terminal_says_that_it_has_none(tmp_path):
+    assert "the state after the last step was not saved" in job(tmp_path, FOLDS)
+    assert [(os.path.basename(saved.directory), saved.step) for saved in kept_steps(tmp_path)] == [("final-1", 6)]
