@@ -10,11 +10,12 @@ PROGRAMS = Path(__file__).with_name("programs")
 
 
 class Training(NamedTuple):
-    """What a training needs from PyPI, its command without Seamark, and what writes its data."""
+    """What a training needs from PyPI, its command without Seamark, what writes its data, and where its curves are."""
 
     requirements: str
     command: str
     make_inputs: Callable[[Path], None] = lambda _: None
+    curves: str = ""
 
 
 YOLO = "yolo train model=yolo11n.yaml data=data/boxes.yaml epochs=4 close_mosaic=2 imgsz=64 batch=4 nbs=8 device=cpu"
@@ -29,6 +30,12 @@ LITGPT = (
 )
 TWO_RANKS = "torchrun --standalone --nproc-per-node 2"
 OF_CLIP = "open_clip_torch==4.3.0 webdataset pandas"
+# Composer pins an old torch, and runs with the present one.
+OF_COMPOSER = (
+    "--no-deps mosaicml==0.32.1 torchvision torch_optimizer pytorch-ranger coolname==2.2.0 tabulate py-cpuinfo zipp "
+    "importlib_metadata==8.9.0 mosaicml-cli==0.7.5 argcomplete arrow backoff gql==3.5.3 graphql-core==3.2.6 "
+    "prompt_toolkit==3.0.36 questionary==2.0.1 ruamel.yaml termcolor validators wcwidth websockets==11.0.3 rich==13.9.4"
+)
 
 TRAININGS = {
     "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.images),
@@ -39,6 +46,7 @@ TRAININGS = {
     "mmengine-2": Training("mmengine==0.10.7", f"{TWO_RANKS} {PROGRAMS}/with_mmengine.py pytorch"),
     "sb3-ppo": Training("stable-baselines3==2.9.2", f"python {PROGRAMS}/with_sb3.py PPO"),
     "sb3-sac": Training("stable-baselines3==2.9.2", f"python {PROGRAMS}/with_sb3.py SAC"),
+    "composer": Training(OF_COMPOSER, f"python {PROGRAMS}/with_composer.py", curves="board"),
     "keras": Training("keras==3.16.0", f"python {PROGRAMS}/with_keras.py"),
     "fastai": Training("fastai==2.8.12", f"python {PROGRAMS}/with_fastai.py"),
     "ignite": Training("pytorch-ignite==0.5.5", f"python {PROGRAMS}/with_ignite.py"),

@@ -12,6 +12,7 @@ from pathlib import Path
 from public.trainings import TWO_RANKS, Training
 from seamark.verifying.digests import digests_of
 from seamark.verifying.output_files import contents_of
+from support.curves import curves_in
 
 STOPPED, LONGEST_RUN = 143, 400
 OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
@@ -50,14 +51,16 @@ def run(home: Path, command: str, **variables) -> int:
     return job.returncode
 
 
-def results(records: Path) -> dict[str, object]:
-    """The final weights of each rank, the names of the files, and the numbers in these."""
+def results(records: Path, curves: str) -> dict[str, object]:
+    """The final weights of each rank, the names of the files, the numbers in these, and the points below ``curves``."""
     found = {path.name: path.read_text()[-40:] for path in records.glob("weights-*")}
     for path in sorted((records / "work").rglob("*")):
         name = OF_A_START.sub("DATE", str(path.relative_to(records / "work")))
         if path.is_file() and not name.startswith("data/") and ".tfevents." not in name:
             found[name] = found.get(name, 0) + 1
             found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", contents_of(path)).items()}
+        elif curves and path.is_dir() and f"{name}/".startswith(f"{curves}/"):
+            found |= {f"{name}: point {number}": point for number, point in enumerate(curves_in(path))}
     return found
 
 
@@ -87,7 +90,7 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
             re.MULTILINE,
         )
     )
-    expected, found = results(plain), results(disturbed)
+    expected, found = results(plain, training.curves), results(disturbed, training.curves)
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
     repeated = (disturbed / "passes").stat().st_size - passes
     lines = [f"exit codes {codes}; {repeated} of {passes} backward passes repeated; {len(expected)} values", *notes]
