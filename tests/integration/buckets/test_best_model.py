@@ -1,0 +1,117 @@
+"""A Trainer on two hosts loses all its machines again and again, and still ends with its best model and its logs."""
+
+import contextlib
+import re
+import secrets
+import subprocess
+import sys
+
+import pytest
+
+from recipes.trees import tree_of
+from seamark.integrations.runs.travel.lists import DATA, OUTPUTS
+from support.buckets import free_ports
+from support.checkout import PROGRAMS
+from support.machines import can_have_machines
+from support.requirements import require
+from support.spot_machines import Machine, saved_steps
+from support.suite import free_ports as consecutive_ports
+
+SCRIPT = PROGRAMS / "unchanged/best_model.py"
+PRELOAD = "--preload=numpy,torch,torch._dynamo,transformers.trainer,torch.utils.tensorboard"
+AS_MACHINE = (
+    'hostname "$1" && mount --bind "$2/hosts" /etc/hosts && mkdir work && mount --bind work "$2/work" && '
+    'cd "$2/work" && shift 2 && exec "$@"'
+)
+"""Each machine has a name, and a disk of its own at the path at which all of them work."""
+HOSTS = (0, 1)
+pytestmark = pytest.mark.timeout(1200)
+
+
+def run_under_torchrun(place):
+    """Returns the terminal of the first host. The files of a host are in ``place/NUMBER/work``."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--master-addr=127.0.0.1"]
+    command += [f"--master-port={free_ports(1)[0]}", f"--log-dir={place}/logs"]
+    with contextlib.ExitStack() as stack:
+        jobs = []
+        for host in HOSTS:
+            (work := place / f"{host}/work").mkdir(parents=True)
+            log = stack.enter_context((work.parent / "terminal").open("w"))
+            job = subprocess.Popen([*command, f"--node-rank={host}", SCRIPT], cwd=work, stdout=log, stderr=log)
+            jobs.append(stack.enter_context(job))
+            stack.callback(job.terminate)
+        assert [job.wait(300) for job in jobs] == [0, 0], (place / "0/terminal").read_text()
+    return (place / "0/terminal").read_text()
+
+
+@contextlib.contextmanager
+def two_machines(place, bucket):
+    """Starts the job on new machines. Leaving the block is the loss of both."""
+    names = [f"spot-{secrets.token_hex(3)}" for _ in HOSTS]
+    (place / "work").mkdir(exist_ok=True)
+    (place / "hosts").write_text(f"127.0.0.1 localhost {' '.join(names)}\n")
+    job = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_SECRET": secrets.token_hex(32)}
+    job["SEAMARK_PORT"] = str(consecutive_ports(3)[0])
+    with contextlib.ExitStack() as stack:
+        machines = []
+        for host, name in enumerate(names):
+            prefix = ["unshare", "--uts", "--mount", "sh", "-c", AS_MACHINE, "-", name, place]
+            more = {"script": (SCRIPT,), "ranks": 1, "pod": job | {"PET_NODE_RANK": str(host)}, "prefix": prefix}
+            machines.append(stack.enter_context(Machine(bucket, PRELOAD, every="3", **more)))
+        yield machines
+
+
+def last_saved(bucket):
+    # The job may delete an old checkpoint while it is listed.
+    with contextlib.suppress(FileNotFoundError):
+        return max((saved.step for saved in saved_steps(bucket)), default=0)
+    return 0
+
+
+def interrupt_an_upload(machine, s3):
+    """Lets one more chunk of the outputs arrive, and nothing after it."""
+    arrived, refused = [], []
+
+    def fault(method, path):
+        if method == "PUT" and arrived:
+            refused.append(path)
+            return 503
+        if method == "PUT" and re.search(rf"/{OUTPUTS}/.*/{DATA}/", path):
+            arrived.append(path)
+        return None
+
+    s3.fault = fault
+    machine.wait(lambda: len(refused) > 3)
+
+
+def best_in(terminal):
+    step, loss = re.search(r"BEST (\d+) with (\S+)", terminal).groups()
+    return int(step), loss
+
+
+def test_the_best_model_and_the_logs_are_those_of_torchrun(s3, bucket, tmp_path, monkeypatch):
+    require(not (why := can_have_machines()), why)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    best_step, _ = best = best_in(run_under_torchrun(tmp_path))
+    assert best_step <= 40, "the best model has to be from the first machines"
+    saved = 0
+    for how in ("at once", "in an upload", "with notice"):
+        with two_machines(tmp_path, bucket) as (first, second):
+            assert first.wait(first.steps, 300)[0] == saved + 1
+            first.wait(lambda saved=saved: last_saved(bucket) > max(saved, best_step) + 10, 300)
+            if how == "in an upload":
+                interrupt_an_upload(first, s3)
+            elif how == "with notice":
+                second.job.terminate()
+                first.preempt()
+                assert second.job.wait(90) == 143, second.text
+        s3.fault = lambda *_: None
+        saved = last_saved(bucket)
+    with two_machines(tmp_path, bucket) as machines:
+        for machine in machines:
+            (machine.home / "hold").unlink()
+        assert [machine.job.wait(300) for machine in machines] == [0, 0], machines[0].text
+        assert machines[0].steps()[0] == saved + 1
+        for host, machine in enumerate(machines):
+            assert best_in(machine.text) == best
+            assert tree_of(machine.home) == tree_of(tmp_path / str(host))
