@@ -24,9 +24,10 @@ OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotatin
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
     r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
-    r"|the files that the run writes below"
+    r"|the files that the run writes below|step \d+ is not saved: its write has not ended"
 )
-"""The notes that only say what Seamark does. The last one follows a failure in the set-up."""
+"""The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write is late
+on a busy machine that saves each second."""
 
 
 class Limit(NamedTuple):
