@@ -26,8 +26,8 @@ PROGRESS = re.compile(
     r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
     r"|the files that the run writes below|step \d+ is not saved: its write has not ended"
 )
-"""The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write is late
-on a busy machine that saves each second."""
+"""The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write
+is late on a busy machine that saves each second."""
 
 
 class Limit(NamedTuple):
