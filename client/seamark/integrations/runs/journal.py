@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from seamark.integrations.runs.record import Event, Marked, Note, Wrote, only
 
-NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.lock$")
+NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.(lock|code/sources)$")
 UPDATED = "an optimizer has stepped"
 """The name of the `Note` that is recorded when setup ends and training starts."""
 OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
@@ -86,13 +86,16 @@ class Journal:
         return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
 
     def made_after(self, moment: float, rank: int) -> set[str]:
-        """The outputs that a rank has created after a moment, except logs and what may be a note of its failure."""
+        """The outputs that a rank has created after a moment, except logs and what may be a note of its failure.
+
+        A file that a rename has created may have older content, as a rotated log does.
+        """
         return {
             path
             for path, each in self.first.items()
             # The record has times in milliseconds.
             if each.is_new and each.rank == rank and each.at > moment + 0.001 and not self.is_log(path)
-            if not _is_tiny(path) and not (each.kind == "text" and path in self._last_writes)
+            if not each.is_renamed and not _is_tiny(path) and not (each.kind == "text" and path in self._last_writes)
         }
 
     def is_note(self, path: str) -> bool:

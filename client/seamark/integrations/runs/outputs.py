@@ -391,7 +391,9 @@ class Outputs:
         self._written[path] = self.stage
         self.own_names.add(os.path.basename(path))
         if path not in self.journal.first or (self.stage and not self.journal.is_changed_after(path, self.stage - 1)):
-            self._record.add(self._event(path, kind, is_new=is_new and path not in self._removed))
+            event = self._event(path, kind, is_new=is_new and path not in self._removed)
+            event.is_renamed = is_renamed
+            self._record.add(event)
 
     def is_own(self, path: str) -> bool:
         """Whether the run has written a path."""

@@ -106,6 +106,7 @@ class Wrote(Event):
         phase: the number of the `stage`. The field's name is part of the stored format.
         is_new: whether the path did not exist.
         pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
+        is_renamed: whether the script has renamed another file to the path.
     """
 
     path: str
@@ -114,6 +115,7 @@ class Wrote(Event):
     is_new: bool = False
     pattern: int = 0
     has_time: bool = False
+    is_renamed: bool = False
 
     @property
     def stage(self) -> Stage:

@@ -55,10 +55,18 @@ class ThreadWrites:
             if is_idle and (path := self._latest.pop(thread, None)):
                 self._writings.end(path)
 
-    def name_unfinished(self, began_before: float) -> None:
-        """Tells the user about this rank's writes that began before a time, and whose end is not recorded."""
-        own = self._writings.of_rank()
-        due = [path for path, each in self._unfinished.items() if path in own and each.at <= began_before]
+    def name_unfinished(self, snapshot_at: float | None = None) -> None:
+        """Tells the user about this rank's writes whose end is not recorded, at a resume or at the end of the run.
+
+        A repeated step may start a write again that began after the snapshot. That one is named only at the end.
+        """
+        due = []
+        for path, each in self._writings.of_rank().items():
+            if path in self._unfinished and (snapshot_at is None or (each.at <= snapshot_at and not each.in_setup)):
+                due.append(path)
+            elif path in self._unfinished and not each.in_setup:
+                # A later snapshot has a later time, even if its step is still before that write.
+                self._writings.begin(path, each.phase, in_setup=True)
         for path in due:
             del self._unfinished[path]
             self._writings.end(path)

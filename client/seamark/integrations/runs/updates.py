@@ -71,6 +71,10 @@ class FileUpdates:
         if len(self._files) > MOST_FILES:
             del self._files[next(iter(self._files))]
 
+    def has(self, path: str) -> bool:
+        """Whether `before_open` has been called for a file that still matters."""
+        return path in self._files
+
     def holds(self, path: str) -> bool:
         """Whether an open file is a mapped array or a database, and so no stream."""
         file = self._files.get(

@@ -17,7 +17,7 @@ from seamark._worker.notices import tell_user
 from seamark.integrations.runs.aside import EVENTS, Aside, Piece
 from seamark.integrations.runs.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
 from seamark.integrations.runs.open_files import mapped_for_writing, open_for_writing
-from seamark.integrations.runs.record import Event, Kind, RunRecord, Stage
+from seamark.integrations.runs.record import Event, Kind, RunRecord, Stage, Wrote, only
 from seamark.integrations.runs.rewrites import Rewrites
 from seamark.integrations.runs.streams import Streams
 from seamark.integrations.runs.thread_writes import ThreadWrites
@@ -80,10 +80,19 @@ class Writers:
         self.streams.before_open(path, empties=empties)
         if empties:
             self.note_emptied(path)
+        if len(self._made) < MOST_PATHS and not os.path.lexists(path):
+            self._made.add(path)
         reopens_in = self._stage if self._stage.is_training and not empties else None
         if access != "reopened" or reopens_in:
-            is_own = empties or path in self._emptied or not self._made.isdisjoint(ancestors(path))
+            is_own = empties or path in self._emptied or self._is_in_own_directory(path)
             self.updates.before_open(path, access, is_own=is_own, is_new=path in self._made, reopens_in=reopens_in)
+
+    def _is_in_own_directory(self, path: str) -> bool:
+        if self._made.isdisjoint(ancestors(path)) and not self.updates.has(path):
+            # Another rank may have created the directory.
+            events = only(Wrote, self._record.read(only_host=True))
+            self._made |= {self._record.absolute(each.path) for each in events if each.is_new}
+        return not self._made.isdisjoint(ancestors(path))
 
     def after_write(self, path: str, kind: Kind, *, is_new: bool, is_renamed: bool) -> None:
         """Notes that the script has begun to write ``path``, or has renamed a file to it."""
@@ -165,7 +174,7 @@ class Writers:
     def finish(self) -> None:
         """Names what is missing at the end of the run."""
         self.rewrites.finish()
-        self.threads.name_unfinished(math.inf)
+        self.threads.name_unfinished()
 
     def _at_exit(self, pid: int) -> None:
         if pid != os.getpid():

@@ -166,6 +166,14 @@ def test_the_finished_stream_of_an_earlier_loop_stays_whole(trial, tmp_path, scr
     assert not list(out.glob("0.gz.*"))
 
 
+def test_a_log_that_was_rotated_after_the_snapshot_is_not_overwritten(trial, tmp_path, script):
+    handler = "logging.handlers.RotatingFileHandler('a.log', maxBytes=450, backupCount=9)"
+    set_up = f"import logging.handlers; (log := logging.getLogger('a')).addHandler({handler})"
+    write(script, set_up, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script, kill_at=15)
+    assert {int(line) for path in out.glob("a.log*") for line in path.read_text().split()} == set(range(12))
+
+
 def test_closed_event_files_stay(trial, tmp_path, script):
     set_up = "from torch.utils.tensorboard import SummaryWriter"
     write(script, set_up, end="w = SummaryWriter('board'); w.add_scalar('held_out', total, epoch); w.close()")
