@@ -18,6 +18,6 @@ run: |
     *'"azure"') export SEAMARK_AGENT_PREEMPTION_NOTICE=azure ;;
   esac
   # Before, the next line was: torchrun
-  seamark run --auto-resume --checkpoint-dir s3://bucket/run \
+  seamark run --auto-resume --skip-if-finished --checkpoint-dir s3://bucket/run \
     --nnodes $SKYPILOT_NUM_NODES --node-rank $SKYPILOT_NODE_RANK --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE \
     --master-addr $(echo "$SKYPILOT_NODE_IPS" | head -n 1) train.py

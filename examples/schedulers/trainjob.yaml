@@ -42,7 +42,7 @@ spec:
     numNodes: 4
     image: registry.example.org/train:latest
     # Before: [torchrun, train.py]
-    command: [seamark, run, --auto-resume, "--checkpoint-dir=s3://bucket/run", train.py]
+    command: [seamark, run, --auto-resume, --skip-if-finished, "--checkpoint-dir=s3://bucket/run", train.py]
     resourcesPerNode: {limits: {nvidia.com/gpu: 8}}
     env:
       - {name: SEAMARK_SECRET, valueFrom: {secretKeyRef: {name: seamark, key: secret}}}

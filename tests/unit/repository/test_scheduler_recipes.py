@@ -42,3 +42,10 @@ def test_skypilot_names_the_notice_of_its_cloud(tmp_path: Path, cloud: str, sour
     done = subprocess.run(["bash", "-c", recipe("skypilot.yaml")[0]["run"]], env=env, capture_output=True, check=False)
     variables = dict(line.split("=") for line in done.stdout.decode().split())
     assert load(None, variables | {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).agent.preemption_notice == source
+
+
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainjob.yaml", "skypilot.yaml"])
+def test_a_command_that_a_scheduler_repeats_skips_a_finished_run(name: str) -> None:
+    (line,) = [each for each in (ROOT / "examples/schedulers" / name).read_text().splitlines() if "s3://" in each]
+    assert "--auto-resume" in line
+    assert "--skip-if-finished" in line
