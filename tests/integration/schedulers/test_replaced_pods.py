@@ -128,6 +128,21 @@ def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, 
     assert master.steps()[0] == saved.step + 1
 
 
+def test_a_job_that_has_saved_in_a_wait_goes_on_with_the_same_pod_or_a_new_one(scheduler):
+    scheduler.env |= {"PET_NNODES": "2", "SEAMARK_HOST_TIMEOUT": "none"}
+    pods, master = scheduler.pods, scheduler.start(0, 1)
+    master.train(15)
+    scheduler.network.cut(pods[1].host, [master.host])
+    first = master.wait(lambda: saved_steps(BUCKET))[-1].step
+    scheduler.network.mend()
+    master.train(15)
+    assert "restarted" not in master.text
+    scheduler.lose(1)
+    master.wait(lambda: saved_steps(BUCKET)[-1].step > first)
+    check_resumed(scheduler.start(1))
+    assert scheduler.finish() == result_in(torchrun(SCRIPT))
+
+
 def test_pods_that_the_scheduler_has_given_up_publish_nothing_after_their_successors_start(scheduler):
     scheduler.every, scheduler.env["PET_NNODES"] = "1", "2"
     scheduler.start(0, 1).wait(lambda: saved_steps(BUCKET))
