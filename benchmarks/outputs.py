@@ -31,9 +31,10 @@ ROWS = {
     "none": (0, 0, 0),
     "10000-files": (10_000, 2 * GB, 0),
     "100000-files": (100_000, 2 * GB, 0),
+    "100000-copies": (100_000, 0, 0),
     "log": (0, 0, GB),
 }
-"""The number of files, their bytes, and the bytes of the log."""
+"""The number of files, their bytes, and the bytes of the log. Without bytes, the files are copies of 1 kB."""
 COLUMNS = ("sent, kB", "step, ms", "step's CPU, ms", "job's CPU, ms")
 
 

@@ -4,6 +4,7 @@ A step is a sleep. For each one, the script prints the wall time and its thread'
 """
 
 import os
+import subprocess
 import sys
 import time
 
@@ -11,10 +12,22 @@ import torch
 
 files, size, log_size = map(int, sys.argv[1:])
 LINE, LINES_IN_BLOCK, FILES_IN_FOLDER = 100, 10_000, 1_000
+COPIES = f"""
+import os, sys
+data = os.urandom(1_000)
+for folder in range(int(sys.argv[1])):
+    os.makedirs(f"out/{{folder}}")
+    for number in range({FILES_IN_FOLDER}):
+        with open(f"out/{{folder}}/{{number}}.bin", "wb") as file:
+            file.write(data)
+"""
+"""Equal files from another process are quick to write and to upload, so that the count alone can be measured."""
 
 
 def write_outputs():
-    for number in range(files):
+    if files and not size:
+        subprocess.run([sys.executable, "-I", "-c", COPIES, str(files // FILES_IN_FOLDER)], check=True)
+    for number in range(files if size else 0):
         os.makedirs(folder := f"out/{number // FILES_IN_FOLDER}", exist_ok=True)
         with open(f"{folder}/{number}.bin", "wb") as file:
             file.write(os.urandom(size // files))
