@@ -1,6 +1,7 @@
 """A Trainer on two hosts loses all its machines again and again, and still ends with its best model and its logs."""
 
 import contextlib
+import os
 import re
 import secrets
 import subprocess
@@ -15,6 +16,7 @@ from support.checkout import PROGRAMS
 from support.machines import can_have_machines
 from support.requirements import require
 from support.spot_machines import Machine, saved_steps
+from support.standalone import SEAMARK
 from support.suite import free_ports as consecutive_ports
 
 SCRIPT = PROGRAMS / "unchanged/best_model.py"
@@ -115,3 +117,9 @@ def test_the_best_model_and_the_logs_are_those_of_torchrun(s3, bucket, tmp_path,
         for host, machine in enumerate(machines):
             assert best_in(machine.text) == best
             assert tree_of(machine.home) == tree_of(tmp_path / str(host))
+    # The machines of the end are gone too.
+    download = [*SEAMARK, "checkpoints", "download", bucket, tmp_path / "downloaded/work"]
+    subprocess.run(download, env=os.environ | {"XDG_STATE_HOME": str(tmp_path / "downloaded")}, check=True)
+    wanted, found = tree_of(tmp_path / "0"), tree_of(tmp_path / "downloaded")
+    assert {"final/model.safetensors", "out/runs/TIME"} <= wanted.keys()
+    assert {path: found.get(path) for path in wanted} == wanted
