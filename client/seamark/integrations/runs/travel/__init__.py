@@ -6,7 +6,8 @@ lists      the stored format: each host's lists of outputs, and the chunks of th
 disks      what Linux knows: which disk a directory is on, and who writes a file
 selection  the rules for which files are the run's outputs, and the walk that finds them
 ledger     what a host knows of the outputs, in memory that outlives the ranks
-sending    uploads what has changed, and publishes a list. It is also the program of the *courier* process
+sending    uploads what has changed, and publishes a list
+courier    the process that does so during training
 dispatch   has the courier send the outputs before a checkpoint is written
 unpacking  writes listed outputs below one directory, and nowhere else
 arrival    restores the outputs before the script runs, and names those that are missing

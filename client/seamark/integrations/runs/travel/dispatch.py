@@ -18,7 +18,7 @@ from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
 from seamark._torch.group import default_store, gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs.travel import disks, lists, sending
+from seamark.integrations.runs.travel import courier, disks, lists
 from seamark.integrations.runs.travel.of_run import Travel
 
 LOOK_EVERY = 0.05
@@ -49,7 +49,7 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     earlier = {each for other, identities in told if hosts.index(other) < order.host for each in identities}
     order.elsewhere = [path for path, identity in own.items() if identity in earlier]
     sender = Dispatch(travel, leads=own_rank() == travel.local_ranks[0])
-    run.send_outputs_with(sender, sending.__name__, lists.encoded(order))
+    run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
     if own_rank() == 0 and len(states) == 1:
         places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
         tell_user(
@@ -87,7 +87,7 @@ class Dispatch:
                 warnings = json.loads(answers.readline())
         except (OSError, ValueError):
             _stop_courier()
-            warnings = [f"{sending.NOT_SAVED}: the process that sends them has failed. The rank's log may say why"]
+            warnings = [f"{courier.NOT_SAVED}: the process that sends them has failed. The rank's log may say why"]
         for warning in warnings:
             tell_user(warning)
 
@@ -117,7 +117,7 @@ def _start_courier(travel: Travel) -> socket.socket:
     with other:
         pid = os.posix_spawn(
             sys.executable,
-            [sys.executable, "-P", "-m", sending.__name__],
+            [sys.executable, "-P", "-m", courier.__name__],
             environ | {MEMORY_FD: str(MEMORY_IN_COURIER)},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, other.fileno(), 0),

@@ -1,19 +1,10 @@
-"""Uploads the outputs that have changed on this host, and publishes their list.
-
-During training, this module runs as the *courier*: a process beside the host's first rank, so that looking at many
-files takes no time from that rank's interpreter. It reads an order and a step from each line of its stdin, which is a
-socket, and answers with a line that has what to tell the user.
-"""
+"""Uploads the outputs that have changed on this host, and publishes their list."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import queue
 import stat
-import sys
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -27,8 +18,8 @@ from seamark._objects.archive import JOBS, Archive
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
-from seamark._worker.host_memory import HostMemory, host_memory
-from seamark._worker.notices import some, tell_user
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.notices import some
 from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
@@ -52,8 +43,6 @@ ROUNDS, PAUSE = 3, 0.2
 LIST_EVERY = 3.0
 """The seconds between the lists of an upload that the machine's end may cut short."""
 MOST_VISITS = 50
-LOW_PRIORITY = 7
-NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
 
 
 class OutputOrder(msgspec.Struct):
@@ -372,41 +361,3 @@ class Sender:
         assert self._stored is not None
         self._stored -= chunks
         self._shelf.store.delete([f"{DATA}/{chunk}" for chunk in chunks])
-
-    def send_or_explain(self, order: OutputOrder, step: int, *, hurries: bool) -> list[str]:
-        """Calls `send`, and returns a failure as a warning."""
-        try:
-            return self.send(order, step, hurries=hurries)
-        except OSError as error:
-            return [f"{NOT_SAVED}: {error}"]
-
-
-def send_last(memory: HostMemory, order: bytes, step: int) -> None:
-    """Sends the outputs for an emergency checkpoint. ``_storage.last_save`` looks this function up by name."""
-    os.environ.update((decoded := lists.decoded(order, OutputOrder)).environ)
-    for warning in Sender(memory).send_or_explain(decoded, step, hurries=True):
-        tell_user(warning)
-
-
-def main() -> None:
-    """Runs the courier, which ends with its rank, even amid an upload."""
-    memory, requests = host_memory(), queue.Queue[bytes](1)
-    assert memory is not None
-
-    def read_requests() -> None:
-        with contextlib.suppress(OSError):
-            for line in sys.stdin.buffer:
-                requests.put(line)
-        os._exit(0)
-
-    threading.Thread(target=read_requests, daemon=True).start()
-    os.nice(LOW_PRIORITY)
-    sender = Sender(memory)
-    while True:
-        order, step, hurries = json.loads(requests.get())
-        warnings = sender.send_or_explain(msgspec.convert(order, OutputOrder), step, hurries=hurries)
-        os.write(0, json.dumps(warnings).encode() + b"\n")
-
-
-if __name__ == "__main__":
-    main()
