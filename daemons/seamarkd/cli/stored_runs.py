@@ -45,8 +45,9 @@ def run_of(training: str) -> str:
 def runs_in(location: str) -> list[str]:
     """Returns ``location`` if it is a run's directory, and otherwise the runs' directories in it."""
     if RUN.fullmatch(os.path.basename(location)):
-        return [location] if any(any_store(location).listing()) else []
-    return [f"{location}/{name}" for name in sorted(any_store(location).listing().folders) if RUN.fullmatch(name)]
+        return [location] * finished.exists(location)
+    names = filter(RUN.fullmatch, sorted(any_store(location).listing().folders))
+    return [*filter(finished.exists, (f"{location}/{name}" for name in names))]
 
 
 def read_run(directory: str) -> StoredRun:

@@ -7,6 +7,9 @@ import sys
 import pytest
 import torch
 
+from seamark._objects.bucket import Bucket
+from seamark.integrations.runs import directory, finished
+from seamarkd.cli.stored_runs import runs_in
 from support.checkout import PROGRAMS
 from support.spot_machines import Machine, saved_steps
 
@@ -68,6 +71,18 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
     assert {os.path.dirname(saved.directory) for saved in saved_steps(bucket)} == {
         f"{os.path.dirname(final.directory)}.2"
     }
+
+
+def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):
+    first, second = (f"{bucket}/_seamark-1{ending}" for ending in ("", ".2"))
+    for run in (first, second):
+        Bucket(run).put("outputs/host-0/data/0", b".")
+        Bucket(run).put("record-0-0.jsonl", b"")
+    finished.mark(first)
+    assert finished.current(first) == second
+    directory.delete(first)
+    assert (finished.current(first), runs_in(bucket)) == (second, [second])
+    assert not Bucket(first).listing("outputs/host-0/data").objects
 
 
 @pytest.mark.timeout(400)

@@ -182,7 +182,7 @@ def delete(path: str) -> None:
         ):
             remove(state)
     remove(path)
-    if exists(path):
+    if finished.exists(path):
         raise OSError(f"{path} could not be deleted: check its permissions")
 
 

@@ -41,6 +41,11 @@ def is_finished(directory: str) -> bool:
     )
 
 
+def exists(directory: str) -> bool:
+    """Whether a run's directory exists. Some stores still list the folders of objects that were deleted."""
+    return bool(any_store(directory).listing().objects) if is_url(directory) else os.path.isdir(directory)
+
+
 def numbered(name: str) -> dict[int, str]:
     """Returns the existing directories of the runs that are called ``name``, by their numbers."""
     parent, base = os.path.split(name)
@@ -53,7 +58,7 @@ def numbered(name: str) -> dict[int, str]:
 
 def current(name: str) -> str:
     """Returns the directory in which the run called ``name`` continues or begins, which is no finished run's."""
-    if not (found := numbered(name)) or (1 in found and not is_finished(name)):
+    if not (found := numbered(name)) or (1 in found and exists(name) and not is_finished(name)):
         return name
     return f"{name}.{max(found) + 1}" if is_finished(last := found[max(found)]) else last
 
