@@ -27,7 +27,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 def training(home: Path, disk: Disk, save_every: str, ranks: int = 1) -> Iterator[Run]:
     options = ("--auto-resume", "--nproc-per-node", str(ranks), "--checkpoint-dir", str(disk.place))
     options += ("--env", f"SEAMARK_SAVE_EVERY={save_every}", "--env", "SEAMARK_MAX_OVERHEAD=none")
-    options += ("--env", "SEAMARK_SAVE_TIMEOUT=5")
+    options += ("--env", "SEAMARK_SAVE_TIMEOUT=5", "--no-copy-outputs")
     more = {"script": SCRIPT, "arguments": (str(disk.place), str(home)), "prefix": disk.prefix, "quiet": False}
     with standalone(home / "job", *options, **more) as run:
         yield run

@@ -59,10 +59,10 @@ class Ending:
             _flush_files()
         record.add(Note(ENDED), uploads=False)
         self.write_final_state()
-        if self._error and _is_upload(run, travel):
+        if self._error and store_at(run):
             _fail(f"its final checkpoint is not saved: {self._error}")
         if self._error:
-            # The script's own files are on that disk, and are its result.
+            # A disk that suffices for the script's own files must suffice for the job.
             tell_user(f"the run has finished, but its final checkpoint is not saved: {self._error}")
         ended = [
             each for each in only(Note, record.read(only_host=True)) if each.name == ENDED and record.is_present(each)
