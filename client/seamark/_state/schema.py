@@ -138,11 +138,11 @@ class Metadata(TypedDict, total=False):
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     streams: list[str]
-    """The open files that a resume can't continue (``integrations/runs/streams.py``)."""
+    """The open files that a resume can't continue (``integrations/runs/writers/streams.py``)."""
     updated_files: dict[str, bytes | None]
-    """The content of the files that training changes in place (``integrations/runs/updates.py``)."""
+    """The content of the files that training changes in place (``integrations/runs/writers/updates.py``)."""
     growing_files: dict[str, int]
-    """The sizes of the growing files that steps rewrite as a whole (``integrations/runs/rewrites.py``)."""
+    """The sizes of the growing files that steps rewrite as a whole (``integrations/runs/writers/rewrites.py``)."""
     position_in_the_epoch: PackedPosition | None
     """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]

@@ -11,8 +11,11 @@ ending        stores the final checkpoint and the outputs of such a run
 journal       decides which files are outputs, and what setup code sees of them when it runs again
 outputs       applies the journal's rules in one process, and records its writes
 file_hooks    routes the script's file operations to ``outputs``
+native_hooks  does the same for SQLite and h5py
+aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 own_saves     removes Seamark's checkpoints if the script's own save needs their room
 logs          truncates logs to the restored step
+writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs
 fingerprint   decides whether a saved state belongs to this run

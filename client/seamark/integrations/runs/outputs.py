@@ -23,7 +23,7 @@ from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancesto
 from seamark.integrations.runs.logs import Logs
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
-from seamark.integrations.runs.writers import Writers
+from seamark.integrations.runs.writers.of_process import Writers
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata

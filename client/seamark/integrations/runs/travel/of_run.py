@@ -23,16 +23,16 @@ from seamark._base.environment import (
 from seamark._base.urls import is_url
 from seamark._worker import launched
 from seamark._worker.host_memory import HostMemory
-from seamark.integrations.runs.databases import COMPANIONS
 from seamark.integrations.runs.journal import Journal
-from seamark.integrations.runs.open_files import open_for_writing
 from seamark.integrations.runs.outputs import Outputs
 from seamark.integrations.runs.record import RunRecord, Wrote, only
 from seamark.integrations.runs.travel.arrival import Arrival
 from seamark.integrations.runs.travel.ledger import Ledger
 from seamark.integrations.runs.travel.lists import Moment
 from seamark.integrations.runs.travel.sending import OutputOrder, Sender
-from seamark.integrations.runs.writings import Writings
+from seamark.integrations.runs.writers.databases import COMPANIONS
+from seamark.integrations.runs.writers.open_files import open_for_writing
+from seamark.integrations.runs.writers.writings import Writings
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata

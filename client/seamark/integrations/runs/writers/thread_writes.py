@@ -11,7 +11,7 @@ import threading
 from collections.abc import Collection
 
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs.writings import Writings
+from seamark.integrations.runs.writers.writings import Writings
 
 MOST_WRITES = 2_000
 WAITING = ("threading", "queue", "concurrent.futures.thread", "multiprocessing.pool")

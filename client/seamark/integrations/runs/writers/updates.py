@@ -18,9 +18,10 @@ from typing import Literal
 
 from seamark._base.environment import OWN_FILES
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs import databases, names
+from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import BLOCK, Aside, Piece, fill
-from seamark.integrations.runs.writings import Writings
+from seamark.integrations.runs.writers import databases
+from seamark.integrations.runs.writers.writings import Writings
 
 MOST_NEW = 2_000
 MOST_BYTES, MOST_FILES = 4 << 20, 64

@@ -16,8 +16,8 @@ from pathlib import Path
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import Aside
-from seamark.integrations.runs.open_files import open_for_writing
-from seamark.integrations.runs.writings import Writings
+from seamark.integrations.runs.writers.open_files import open_for_writing
+from seamark.integrations.runs.writers.writings import Writings
 
 MOST_SEEN = 10_000
 LARGEST_COPY = 1 << 30

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 from seamark._worker.notices import tell_user
 from seamark.integrations.runs.aside import EVENTS, Aside, Piece
 from seamark.integrations.runs.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
-from seamark.integrations.runs.open_files import mapped_for_writing, open_for_writing
 from seamark.integrations.runs.record import Event, Kind, RunRecord, Stage, Wrote, only
-from seamark.integrations.runs.rewrites import Rewrites
-from seamark.integrations.runs.streams import Streams
-from seamark.integrations.runs.thread_writes import ThreadWrites
-from seamark.integrations.runs.updates import Access, FileUpdates
-from seamark.integrations.runs.writings import Writings
+from seamark.integrations.runs.writers.open_files import mapped_for_writing, open_for_writing
+from seamark.integrations.runs.writers.rewrites import Rewrites
+from seamark.integrations.runs.writers.streams import Streams
+from seamark.integrations.runs.writers.thread_writes import ThreadWrites
+from seamark.integrations.runs.writers.updates import Access, FileUpdates
+from seamark.integrations.runs.writers.writings import Writings
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata

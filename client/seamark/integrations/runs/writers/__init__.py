@@ -1,0 +1,11 @@
+"""Continues, keeps or names the script's files that are no plain logs.
+
+open_files      asks Linux which files are open for writing
+writings        the events that say which writer has a file
+streams         keeps both parts of a file whose writer can't be continued
+updates         restores small files that change in place
+databases       reads and replaces an SQLite database
+rewrites        keeps a growing file that the resumed script rewrites without its earlier content
+thread_writes   names the writes that a background thread has not finished
+of_process      sorts one process's files into these kinds
+"""
