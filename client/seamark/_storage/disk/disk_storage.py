@@ -93,7 +93,7 @@ class DiskStorage(Storage):
         self.wanted_step: int | None = None
         self.has_gone_back = False
         self.outputs: OutputSender | None = None
-        self.reports = True
+        self.reports, self._sends_outputs = True, False
         self._attempt = ""
         """The id that all ranks have for the most recent checkpoint."""
         # The time is in the host's memory, so that a job with frequent faults saves too.
@@ -239,9 +239,11 @@ class DiskStorage(Storage):
         def write() -> None:
             # The outputs go first, so that a checkpoint that exists has them.
             if outputs:
+                self._sends_outputs = True
                 with writing():
                     outputs.send(step, lambda: streaming.is_cancelled)
                 outputs.meet(self._attempt, lambda: streaming.is_cancelled, waits=part is not None)
+                self._sends_outputs = False
             if part:
                 self._write(step, part, snapshot)
 
@@ -273,7 +275,8 @@ class DiskStorage(Storage):
     def report_if_slower(self, seconds: float) -> None:
         """Reports a problem, once, if this rank's background write has been running for more than ``seconds``."""
         if self.is_busy() and self._unreported is not None and time.monotonic() - self.began > seconds:
-            problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s"
+            cause = ", because it waits for the run's files: see --exclude-output" * self._sends_outputs
+            problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s{cause}"
             self._unreported = None
             with self._call.fence.atomic():
                 threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
