@@ -11,9 +11,10 @@ import contextlib
 import itertools
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 
+from seamark.integrations.runs.names import pattern_of
 from seamark.integrations.runs.record import Event, Marked, Note, Wrote, only
 
 NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.(lock|code/sources)$")
@@ -86,17 +87,23 @@ class Journal:
         return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
 
     def made_after(self, moment: float, rank: int) -> set[str]:
-        """The outputs that a rank has created after a moment, except logs and what may be a note of its failure.
+        """The outputs that a rank has created after a moment, except logs and what may be a marker of its failure.
 
         A file that a rename has created may have older content, as a rotated log does.
         """
-        return {
-            path
-            for path, each in self.first.items()
-            # The record has times in milliseconds.
-            if each.is_new and each.rank == rank and each.at > moment + 0.001 and not self.is_log(path)
-            if not each.is_renamed and not _is_tiny(path) and not (each.kind == "text" and path in self._last_writes)
-        }
+        own = {path: each for path, each in self.first.items() if each.is_new and each.rank == rank}
+        series = {path: (each.job, each.restarts, pattern_of(each.path)) for path, each in own.items()}
+        counts = Counter(series.values())
+
+        def may_be_marker(path: str) -> bool:
+            # An attempt fails only once, so a series of files with content has no markers.
+            if counts[series[path]] > 1:
+                return _is_tiny(path, 0)
+            return _is_tiny(path) or (own[path].kind == "text" and path in self._last_writes)
+
+        # The record has times in milliseconds.
+        later = (path for path, each in own.items() if each.at > moment + 0.001 and not each.is_renamed)
+        return {path for path in later if not self.is_log(path) and not may_be_marker(path)}
 
     def is_note(self, path: str) -> bool:
         """Whether a path is a small text file that the script only wrote, or a directory with a few such files."""
@@ -144,8 +151,8 @@ class Journal:
         return _is_tiny(path)
 
 
-def _is_tiny(path: str) -> bool:
-    return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG
+def _is_tiny(path: str, largest: int = LARGEST_FLAG) -> bool:
+    return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= largest
 
 
 def _size(path: str) -> int:

@@ -173,10 +173,16 @@ class Outputs:
         self._remove_again(snapshot_at)
         self.logs.resume(sizes, snapshot_at)
         self.writers.resume(saved, snapshot_at)
-        # A trainer decides by itself which of its files it writes again.
-        if "levels" in saved and snapshot_at:
-            later = self.journal.made_after(snapshot_at, self._record.rank)
-            self._hide(later - self._made_again - set(self.writers.threads.earlier))
+        self._hide_later_files(snapshot_at or math.inf, is_trainer="levels" not in saved)
+
+    def _hide_later_files(self, snapshot_at: float, *, is_trainer: bool) -> None:
+        """Hides the files of the steps that are repeated now, until these write them again."""
+        later, first = self.journal.made_after(snapshot_at, self._record.rank), self.journal.first
+        if is_trainer:
+            # A trainer decides by itself which of its checkpoints and tables it writes again.
+            plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
+            later = {path for path in plain if later.isdisjoint(ancestors(path))}
+        self._hide(later - self._made_again - set(self.writers.threads.earlier))
 
     def _remove_again(self, snapshot_at: float) -> None:
         """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.

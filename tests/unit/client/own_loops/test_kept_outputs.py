@@ -35,7 +35,7 @@ def killed_once(trial, out, script, kill_at=18, **order):
         ("Path('h').write_text('[]')", "h = json.load(open('h')); Path('h').write_text(json.dumps([*h, total]))"),
         ("", "open('out/a.z', 'ab').close(); gzip.GzipFile('out/a.z', 'ab', mtime=0).write(b'%f' % total)"),
         ("log = open('a.bin', 'ab', 0)", "log.write(b'%f' % total)"),
-        ("", "Path(f'out/{len(os.listdir(\"out\"))}.bin').write_bytes(100 * b'%f' % (100 * (total,)))"),
+        ("", "Path(f'out/{len(os.listdir(\"out\"))}.bin').write_bytes(b'%f' % total)"),
     ],
     ids=["memmap", "npy", "history", "appended gzip", "appended bytes", "numbered by a listing"],
 )
