@@ -239,7 +239,8 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
     # fsspec opens all files as binary. A trainer's integration looks after that trainer's tables.
     is_table = path.endswith(".csv") and RUN.is_in_custom_loop
     may_be_log = kind == "text" or is_table or is_plain
-    if ".tfevents." not in path:
+    is_table_of_trainer = path.endswith(".csv") and not may_be_log
+    if ".tfevents." not in path and not is_table_of_trainer:
         outputs.writers.before_write(path, kind, appends="a" in mode, may_be_log=may_be_log)
     if outputs.is_replaying and may_be_log and ("a" in mode or outputs.journal.is_log(path)):
         outputs.logs.spare(path)
