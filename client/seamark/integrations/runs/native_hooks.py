@@ -1,4 +1,4 @@
-"""Tells `Writers` about the files that SQLite and h5py open, which are often closed again before the next snapshot."""
+"""Tells `Writers` about the files that SQLite, h5py and pyarrow open, and often close before the next snapshot."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from seamark.integrations.runs.run import RUN
 
 
 def install() -> None:
-    """Patches ``sqlite3.connect`` and ``h5py.File`` when the script imports them."""
+    """Patches ``sqlite3.connect``, ``h5py.File`` and ``pyarrow.parquet.ParquetWriter`` when they are imported."""
     AfterImport("sqlite3", _patch_sqlite).install()
     AfterImport("h5py", _patch_h5py).install()
+    AfterImport("pyarrow.parquet", _patch_parquet).install()
 
 
 def _patch_sqlite() -> None:
@@ -48,3 +49,14 @@ def _patch_h5py() -> None:
             original(file, name, mode, *more, **named)
 
         patch(kind, "__init__", open_file)
+
+
+def _patch_parquet() -> None:
+    original = (kind := sys.modules["pyarrow.parquet"].ParquetWriter).__init__
+
+    def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
+        if RUN.outputs.stage.is_training and isinstance(where, str | os.PathLike) and (path := path_of_script(where)):
+            RUN.outputs.writers.rewrites.before_write(path)
+        original(writer, where, *more, **named)
+
+    patch(kind, "__init__", open_file)
