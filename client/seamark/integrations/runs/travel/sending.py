@@ -123,13 +123,15 @@ class Sender:
 
         Args:
             hurries: whether the machine may be about to vanish. Then lists of what has arrived are published meanwhile,
-                and nothing is sent if the checkpoint has its list.
+                and nothing is sent if the checkpoint has a list without open files.
             is_final: whether the script has ended. Then a file that is still open stays so.
         """
         ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
         with ledger.locked():
             self._held = held = ledger.holdings(order.directory)
-            if hurries and held.sent == (len(order.states) - 1, step):
+            # An exiting rank closes its files, so that an archive becomes complete.
+            has_open_files = any(entry.is_open for entry in held.entries.values())
+            if hurries and held.sent == (len(order.states) - 1, step) and not has_open_files:
                 return []
             self._shelf = Shelf(order.directory, order.host)
             try:
