@@ -1,6 +1,7 @@
 """A script's files follow its run from one machine to the next, and stay with it when it has finished."""
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -71,6 +72,21 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
     assert {os.path.dirname(saved.directory) for saved in saved_steps(bucket)} == {
         f"{os.path.dirname(final.directory)}.2"
     }
+
+
+@pytest.mark.timeout(400)
+def test_a_resume_refuses_to_continue_another_file_that_has_the_name_of_its_log(bucket, tmp_path, monkeypatch):
+    monkeypatch.setenv("OUT", str(out := tmp_path / "out"))
+    with Machine(bucket, script=[SCRIPT], ranks=1) as machine:
+        machine.wait(lambda: saved_steps(bucket))
+        machine.preempt()
+    shutil.rmtree(out)
+    out.mkdir()
+    (out / "rank-0.csv").write_text("another run's\n")
+    with Machine(bucket, script=[SCRIPT], ranks=1) as machine:
+        assert (machine.job.wait(120), machine.steps()) == (3, [])
+        assert "move them away" in machine.text
+    assert (out / "rank-0.csv").read_text() == "another run's\n"
 
 
 def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):

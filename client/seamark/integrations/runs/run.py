@@ -177,9 +177,10 @@ class ScriptRun:
         assert self.travel is not None
         try:
             self.travel.before_write(path)
-        except StoreError as error:
-            abort_job(str(error))
-            raise RestartAbort(str(error)) from None
+        except (RestartAbort, StoreError) as error:
+            abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
+            abort_job(abort.reason)
+            raise abort from None
 
     def _check_outputs(self, last_event: float) -> None:
         """Raises RestartAbort if another job has overwritten this run's outputs."""

@@ -86,6 +86,11 @@ class Arrival:
                 self._held.sent = moment
             self._keep()
 
+    @property
+    def in_the_way(self) -> list[str]:
+        """The real paths of the outputs that were not restored, because other files have their names."""
+        return list(map(self._real, self._restored.in_the_way))
+
     def begin_without_outputs(self) -> None:
         """Notes that the run has no outputs that this host lacks, so that a restart restores nothing."""
         with contextlib.suppress(OSError):
@@ -247,7 +252,7 @@ class Arrival:
         def listed(paths: Iterable[str]) -> str:
             return some(sorted({os.path.relpath(self._real(path)) for path in paths}), ", ")
 
-        resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's"
+        resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's own"
         if None in restored.moments:
             yield f"{resumes} without any file that its script has written on a lost machine: none was uploaded"
         elif (oldest := min(filter(None, restored.moments), default=moment)) < moment:
@@ -261,7 +266,8 @@ class Arrival:
         if torn:
             yield f"these outputs were being written when they were uploaded, and may be incomplete: {listed(torn)}"
         if restored.in_the_way:
-            yield f"other files have the names of these outputs, and stay: {listed(restored.in_the_way)}. {download}"
+            taken = listed(restored.in_the_way)
+            yield f"other files have the names of these outputs, and are not replaced: {taken}. {download}"
         if restored.waiting:
             yield (
                 f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "

@@ -20,12 +20,14 @@ from seamark._base.environment import (
     listed_in,
     switch_in,
 )
+from seamark._base.exceptions import RestartAbort
 from seamark._base.urls import is_url
 from seamark._worker import launched
 from seamark._worker.host_memory import HostMemory
+from seamark._worker.notices import some
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.outputs import Outputs
-from seamark.integrations.runs.record import RunRecord, Wrote, only
+from seamark.integrations.runs.record import RunRecord, Writing, Wrote, only
 from seamark.integrations.runs.travel.arrival import Arrival
 from seamark.integrations.runs.travel.ledger import Ledger
 from seamark.integrations.runs.travel.lists import Moment
@@ -60,6 +62,7 @@ class Travel:
     def __init__(self, record: RunRecord, area: str, number: int) -> None:
         self._record, working = record, record.roots["."]
         self._arrival: Arrival | None = None
+        self._allowed: set[str] = set()
         self.is_on = self.has_ended = False
         self.local_ranks: list[int] = []
         self.ledger = Ledger(launched.job_memory() or HostMemory.private(), number)
@@ -87,11 +90,30 @@ class Travel:
             self._arrival = Arrival(self.ledger, directory, self.order.working, self.order.included)
             words = (word.rpartition("=")[2] for word in command[1:])
             self._arrival.restore(states, [self._real(word) for word in words if "/" in word])
+            self._refuse_other_files()
 
     def before_write(self, path: str) -> None:
         """Restores an output directory outside of the working directory, when the script first writes to it."""
         if self._arrival:
             self._arrival.before_write(path)
+            self._refuse_other_files()
+
+    def _refuse_other_files(self) -> None:
+        """Raises RestartAbort if another file has the name of a log or database that the resumed run would continue."""
+        assert self._arrival is not None
+        if not (paths := [path for path in self._arrival.in_the_way if path not in self._allowed]):
+            return
+        self._allowed.update(paths)
+        journal = Journal(events := self._record.read(), self._record.absolute)
+        # A file that was older than the run may be part of each machine's image.
+        made = {path for path, each in journal.first.items() if each.is_new and each.kind == "text"}
+        continued = {path for path in made if journal.is_changed_after(path, 0)}
+        continued |= {self._record.absolute(each.path) for each in only(Writing, events) if each.is_own}
+        if taken := sorted(map(os.path.relpath, continued.intersection(paths))):
+            raise RestartAbort(
+                f"other files have the names of the run's {some(taken, ', ')}, and the resumed script would change "
+                "them. To resume the run, move them away. To start again, use --from-scratch"
+            )
 
     def begin_training(self, directory: str, output: str, since: float) -> list[str]:
         """Notes a training loop of the run in ``directory``, and returns the directories whose outputs travel.

@@ -114,7 +114,7 @@ class Streams:
         if parts:
             tell_user(
                 f"a resume can't continue the files that the script keeps open, so their earlier parts are kept as "
-                f"{some(parts, ', ')}. These may lack their end, or have some of the steps that are repeated now",
+                f"{some(parts, ', ')}. These lack what the writer had not flushed, and may have repeated steps",
                 tuple(parts),
             )
 
