@@ -11,7 +11,7 @@ ending        stores the final checkpoint and the outputs of such a run
 journal       decides which files are outputs, and what setup code sees of them when it runs again
 outputs       applies the journal's rules in one process, and records its writes
 file_hooks    routes the script's file operations to ``outputs``
-native_hooks  does the same for SQLite and h5py
+native_hooks  does the same for SQLite, h5py and Parquet
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 own_saves     removes Seamark's checkpoints if the script's own save needs their room
 logs          truncates logs to the restored step

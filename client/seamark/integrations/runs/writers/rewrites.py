@@ -12,13 +12,13 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from seamark._worker.notices import tell_user
-from seamark.integrations.runs.aside import Aside, is_written_again
+from seamark.integrations.runs.aside import Aside
 
 MOST_FILES, LARGEST = 64, 64 << 20
 
 
 class Rewrites:
-    """Follows the sizes of the files that steps open with "w", from one snapshot to the next."""
+    """Follows the sizes of the files that steps open with "w"."""
 
     def __init__(self, aside: Aside) -> None:
         self._aside, self._sizes, self._opened = aside, dict[str, int](), set[str]()
@@ -29,6 +29,8 @@ class Rewrites:
     def before_write(self, path: str) -> None:
         """Notes that a step is about to rewrite ``path``."""
         self.before_leaving(path)
+        if path in self._opened:
+            self._note_size(path)
         if path in self._sizes or len(self._opened) < MOST_FILES:
             self._opened.add(path)
 
@@ -42,11 +44,7 @@ class Rewrites:
         self._opened.difference_update(held)
         while self._opened:
             self._compare(path := self._opened.pop())
-            with contextlib.suppress(OSError):
-                size = os.path.getsize(path)
-                if size != (before := self._sizes.pop(path, size)):
-                    (self._growing if size > before else self._shrunk).add(path)
-                self._sizes[path] = size
+            self._note_size(path)
         self._sizes = dict(list(self._sizes.items())[-MOST_FILES:])
         self._growing, self._shrunk = self._growing & self._sizes.keys(), self._shrunk & self._sizes.keys()
         return {path: self._sizes[path] for path in self._growing - self._shrunk}
@@ -66,10 +64,19 @@ class Rewrites:
         for path in list(self._expected):
             self._compare(path)
 
+    def _note_size(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            size = os.path.getsize(path)
+            if size > (before := self._sizes.pop(path, size)):
+                self._growing.add(path)
+            elif _has_shrunk(before, size):
+                self._shrunk.add(path)
+            self._sizes[path] = size
+
     def _compare(self, path: str) -> None:
         if (expected := self._expected.pop(path, None)) and (piece := self._aside.waiting([path]).get(path)):
             with contextlib.suppress(OSError):
-                if not os.path.exists(path) or is_written_again(expected, os.path.getsize(path)):
+                if not os.path.exists(path) or not _has_shrunk(expected, os.path.getsize(path)):
                     self._aside.drop(piece)
                     return
                 self._sizes.pop(path, None)
@@ -78,3 +85,8 @@ class Rewrites:
                     f"kept as {os.path.relpath(self._aside.put_beside(piece))}. The script probably writes it from an "
                     "object that snapshots don't cover"
                 )
+
+
+def _has_shrunk(before: int, now: int) -> bool:
+    """Whether a file has lost content. A compressed one may also get a few bytes shorter with a further row."""
+    return now < 0.99 * before
