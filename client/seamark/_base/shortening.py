@@ -11,6 +11,8 @@ NOTE_IN_LOG = "seamark note: "
 """Begins a line in a rank's log which ``seamark run`` does not print."""
 UNPROTECTED = "not protected: "
 """The prefix of a message saying that a run gets no snapshots. ``seamark status`` shows it as a warning."""
+RUN_WITH = ", run the command with "
+"""Precedes the options, in a shell's syntax, that end a message. ``seamark run`` then prints the whole command."""
 WHOLE_LIST = "\nall of them: "
 """Separates a warning that abbreviates a list of names from the complete list."""
 

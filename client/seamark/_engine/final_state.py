@@ -32,13 +32,13 @@ def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], st
         return storage.write(step, state)
 
 
-def keep_only(location: str, step: int | None) -> None:
-    """Deletes the checkpoints in a directory, except for the pinned ones and that of ``step``.
+def keep_only(location: str, steps: Sequence[int]) -> None:
+    """Deletes the checkpoints in a directory, except for the pinned ones and those of ``steps``.
 
     Raises an OSError if that fails.
     """
     directory = open_directory(location)
-    kept = {*directory.pinned(), step} - {None}
+    kept = {*directory.pinned(), *steps}
     # Such a cache deletes at once, while the final checkpoint may still wait in it.
     if directory.store.has_write_back_cache:
         return
@@ -51,4 +51,4 @@ def keep_only(location: str, step: int | None) -> None:
         for part in directory.parts():
             for other in directory.steps(part) - kept:
                 directory.drop(part, other)
-        directory.drop_snapshots(max(directory.snapshot_steps(), default=0) if step is None else step - 1)
+        directory.drop_snapshots(min(steps) - 1 if steps else max(directory.snapshot_steps(), default=0))

@@ -42,6 +42,7 @@ from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import has_saved_state
+from seamark._storage.disk.rollback import read_parent
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import OutputSender, Storage
 from seamark._storage.last_save_outputs import order_outputs
@@ -106,6 +107,8 @@ class TrainingRun:
         has_records: whether a step of this attempt had anything to record for the check of a resume.
         probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
+        parent: as in ``LoopRecord``.
+        is_of_parent: whether `restore` has found the parent's state.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
@@ -119,7 +122,8 @@ class TrainingRun:
         self._snapshot_step: int | None = None
         self.probe: SigtermProbe | None = None
         self.has_records = False
-        self.may_go_back = True
+        self.may_go_back, self.is_of_parent = True, False
+        self.parent: tuple[str, int] | None = None
 
     # --- the sources of the state --------------------------------------------------------------------------
 
@@ -155,7 +159,9 @@ class TrainingRun:
         return self._snapshot_step is not None and self._snapshot_step >= checkpoint_step
 
     def has_state(self) -> bool:
-        """Returns whether the run has a snapshot, or a checkpoint in its directory."""
+        """Returns whether the run has a snapshot, a checkpoint in its directory, or one of its parent."""
+        if self.parent and self.parent[1]:
+            return True
         with explained():
             return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
 
@@ -204,11 +210,13 @@ class TrainingRun:
         )
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
+        if found is None and self.parent and self.parent[1]:
+            found, self.is_of_parent = read_parent(*self.parent, peers.shards, state.packed), True
         if found and found.step < loaded_step:
-            if self._disk and self._disk.has_gone_back:
+            if self.is_of_parent or (self._disk and self._disk.has_gone_back):
                 raise RestartAbort(
-                    f"--resume-step: the script has loaded its own checkpoint of step {loaded_step}, which is newer "
-                    "than the requested step. Move that checkpoint away"
+                    f"--resume-{'from' if self.is_of_parent else 'step'}: the script has loaded its own checkpoint of "
+                    f"step {loaded_step}, which is newer than the requested step. Move that checkpoint away"
                 )
             found = None
         # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
@@ -423,12 +431,24 @@ class TrainingRun:
         """Arranges for this run's latest snapshot to be saved and freed when the next run opens."""
         if self._voting:
             self._voting.result()
+        if self._postpone_snapshot():
+            self.training.mark(self.step, has_ended=True)
+
+    def save_newest_snapshot(self) -> str:
+        """Checkpoints the latest snapshot, for a final state that has no position. Returns any error of this rank."""
+        if self.snapshots.voting:
+            self.snapshots.voting.result()
+        with self.call.saving():
+            return write_postponed() if self._postpone_snapshot() else ""
+
+    def _postpone_snapshot(self) -> bool:
         newest = self._memory.kept.confirmed
         snapshot = self._memory.view(newest.step) if newest else None
         if on_all_ranks(snapshot is not None) and newest and snapshot and self._disk:
             self._disk.cancel()
             self._disk.postpone(newest.step, snapshot)
-            self.training.mark(self.step, has_ended=True)
+            return True
+        return False
 
     def finish(self, state: TrackedState, *, saves: bool) -> None:
         """Ends the outermost loop: stops if any rank received SIGTERM, and otherwise checkpoints if ``saves`` is set.
@@ -498,11 +518,11 @@ class TrainingRun:
         else:
             self.stop(state)
 
-    def write_apart(self, location: str, step: int, state: TrackedState) -> str:
-        """Checkpoints the objects of a loop that has ended, without a position to resume from. Returns any error."""
+    def write_apart(self, location: str, step: int, state: Callable[[], PackedState]) -> str:
+        """Checkpoints a loop that has ended, in a directory from which this run never resumes. Returns any error."""
         if self.snapshots.voting:
             self.snapshots.voting.result()
-        return write_apart(location, self.training.job, self.call, self.shards, step, state.packed())
+        return write_apart(location, self.training.job, self.call, self.shards, step, state())
 
     def _take_snapshot(self, state: TrackedState) -> None:
         note_debugger_quit(False)

@@ -20,10 +20,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import perf_counter
 from typing import Any
 
+from seamark._base.environment import RESUME_FROM
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP
@@ -50,7 +52,11 @@ class LoopRecord:
 
     Attributes:
         directory: where the state is saved; empty if it is kept in memory only.
+        parent: the directory and step of the checkpoint from which the loop starts if it has no state of its own; an
+            empty string and 0 if there is none. It is None if the record does not support ``--resume-from``.
     """
+
+    parent: tuple[str, int] | None = None
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -60,14 +66,25 @@ class LoopRecord:
         """Whether no earlier attempt reached a later training loop than this one."""
         return True
 
+    @property
+    def how_to_change(self) -> str:
+        """The sentence that says how to continue this loop's state with other settings."""
+        return "For a new run, name another directory"
+
     def open(self, *, has_begun: bool) -> None:
         """Reads the record. The job has locked the directory, and no state has been read or saved yet."""
 
     def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
         """Raises RestartAbort if the saved state belongs to a run whose objects were ``built`` differently."""
 
+    def refuse(self) -> None:
+        """Notes that the job ends, because the saved state does not belong to this script."""
+
     def before_restore(self, saved: Metadata, reached: int) -> None:
         """Notes, on all ranks, that ``saved`` will be restored after a failure with ``reached`` steps done."""
+
+    def after_restore(self, state: TrackedState, saved: Metadata, step: int) -> None:
+        """Notes, on all ranks, that ``state`` has the saved values of ``step``."""
 
     def name_earlier_run(self) -> None:
         """Tells the user how to discard the state that an earlier job has left."""
@@ -122,7 +139,12 @@ class Lifecycle:
         self._record, run = record, self.run
         with explained():
             run.open(record.directory, entry)
-            run.may_go_back = record.is_last_saved
+            run.may_go_back, run.parent = record.is_last_saved, record.parent
+            if RESUME_FROM in os.environ and record.parent is None:
+                raise RestartAbort(
+                    f"--resume-from needs a loop or a trainer that --auto-resume protects, and {entry} keeps its own "
+                    "state: copy its directory, and give the script the copy"
+                )
             record.open(has_begun=run.training.first_step is not None)
 
     def find_state(
@@ -146,7 +168,7 @@ class Lifecycle:
             duties: the adapter's own duties.
         """
         run, record, self._state = self.run, self._record, state
-        with explained():
+        with explained(), self._refusing():
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
@@ -158,10 +180,18 @@ class Lifecycle:
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
-                self.pending = PendingState(found, state, run)
+                self.pending = PendingState(found, state, run, record.how_to_change)
                 if run.continues_earlier_run:
                     record.name_earlier_run()
                 self._report(LoopEvent.STATE_FOUND)
+
+    @contextlib.contextmanager
+    def _refusing(self) -> Iterator[None]:
+        try:
+            yield
+        except RestartAbort:
+            self._record.refuse()
+            raise
 
     def _begin_error_reports(self, saved: Metadata, *, is_restored: bool) -> LatestTraining:
         run, (has_ended, _) = self.run, saved.get("loop", (False, {}))
@@ -208,6 +238,7 @@ class Lifecycle:
         self._record.resume(pending.saved, self.run.step)
         with explained():
             pending.load(self._loaders)
+            self._record.after_restore(self._state, pending.saved, self.run.step)
         self.names_restored(self._state.variables.restored_names if self._state.variables else ())
         self.run.call.stamp("state_ready")
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.loaders.batches import Batch, Batches, Epoch
@@ -25,6 +26,9 @@ log = logging.getLogger("seamark.track")
 class PendingState:
     """A saved state that has been found but not loaded yet. All ranks must construct it and call its methods together.
 
+    Args:
+        how_to_change: the sentence that says how to apply settings that the saved ones replace.
+
     Attributes:
         saved: Seamark's metadata in the state.
         place: the loop position at which the state was saved. A state from ``call.live`` is assigned to the first loop.
@@ -33,11 +37,13 @@ class PendingState:
         RestartAbort: the state does not fit the objects.
     """
 
-    def __init__(self, found: Found, objects: TrackedState, run: TrainingRun) -> None:
+    def __init__(self, found: Found, objects: TrackedState, run: TrainingRun, how_to_change: str) -> None:
         self._step, self._state, source, _ = found
         self.saved = metadata(self._state if isinstance(self._state, dict) else {})
         self._objects, self._has_weights = objects, False
         self._where = run.training.directory if source == "disk" else "the memory of the hosts"
+        if run.is_of_parent and run.parent:
+            self._where = urls.relative(run.parent[0])
         if not found.is_snapshot and "parts" not in self.saved:
             raise RestartAbort(
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
@@ -47,10 +53,12 @@ class PendingState:
             self._state = objects.unchanged.put_into(self._state, self._where)
         objects.check_fit(self._state, self._where)
         self.place = LoopPlace(*self.saved.get("place", (1,)))
-        if own_rank() == 0 and run.continues_earlier_run:
+        if own_rank() or run.is_of_parent:
+            return
+        if run.continues_earlier_run:
             wanted = objects.state.settings.first
-            name_continuation(self._step, self._where, wanted, self.saved.get("first_settings", {}))
-        elif own_rank() == 0:
+            name_continuation(self._step, self._where, wanted, self.saved.get("first_settings", {}), how_to_change)
+        else:
             log.warning("step %d: continued from %s", self._step, self._where)
 
     def pass_loop(self) -> None:

@@ -165,6 +165,10 @@ class Metadata(TypedDict, total=False):
     """The id of the run in the traces by which a resume is checked (``_storage/traces.py``)."""
     longest_pause: float
     """The run's longest time without progress in seconds, by which a later job chooses its hang timeouts."""
+    setup: dict[str, str]
+    """The settings that the script's setup code has made in the process that saved the state (``changes.py``)."""
+    recorded_loss: tuple[int, float]
+    """The latest step that this rank has recorded for the check of a resume, and its loss."""
     has_drill: bool
     """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 

@@ -85,18 +85,7 @@ class Settings:
 
     def described(self) -> dict[str, str]:
         """Returns the committed hyperparameters and LR scheduler settings as text for the user."""
-        found = {f"{name} {key}": value for name, state in self._states.items() for key, value in state.items()}
-        for name, groups in self._hyperparameters.items():
-            for number, group in enumerate(groups):
-                owner = f"{name} group {number}" if number else name
-                # A schedule changes the rate, and keeps the one that the script has set.
-                found |= {f"{owner} {key}": value for key, value in group.items() if key != "initial_lr"}
-                found |= {f"{owner} lr": group["initial_lr"]} if "initial_lr" in group else {}
-        wanted = (name for name in found if " _" not in name and not name.endswith((" last_epoch", " base_lrs")))
-        builtin = (
-            name for name in wanted if all(type(leaf) in UNCHANGING for leaf in tree_leaves(to_builtin(found[name])))
-        )
-        return {name: str(to_builtin(found[name])) for name in builtin}
+        return describe_settings(self._states, self._hyperparameters)
 
     def changed(self) -> str:
         """Names an LR scheduler or optimizer whose settings changed since the last commit; empty if none did."""
@@ -111,12 +100,34 @@ class Settings:
         return ""
 
 
-def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
+def describe_settings(states: Mapping[str, Any], hyperparameters: Mapping[str, list[dict[str, Any]]]) -> dict[str, str]:
+    """Returns the settings in the ``states`` of LR schedulers and in the groups of optimizers as text, by name."""
+    found = {f"{name} {key}": value for name, state in states.items() for key, value in state.items()}
+    for name, groups in hyperparameters.items():
+        for number, group in enumerate(groups):
+            owner = f"{name} group {number}" if number else name
+            # A schedule changes the rate, and keeps the one that the script has set.
+            found |= {f"{owner} {key}": value for key, value in group.items() if key != "initial_lr"}
+            found |= {f"{owner} lr": group["initial_lr"]} if "initial_lr" in group else {}
+    wanted = (name for name in found if " _" not in name and not name.endswith((" last_epoch", " base_lrs")))
+    builtin = (
+        name for name in wanted if all(type(leaf) in UNCHANGING for leaf in tree_leaves(to_builtin(found[name])))
+    )
+    return {name: str(to_builtin(found[name])) for name in builtin}
+
+
+def name_continuation(
+    step: int,
+    directory: str,
+    wanted: Mapping[str, str],
+    saved: Mapping[str, str],
+    cure: str = "For a new run, name another directory",
+) -> None:
     """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
     replaced = [
         f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
     ]
-    settings = f", with its original settings: {some(replaced, '; ')}. For a new run, name another directory"
+    settings = f", with its original settings: {some(replaced, '; ')}. {cure}"
     tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
 
 

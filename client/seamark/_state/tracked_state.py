@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state import megatron
+from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import from_bytes, pack, to_bytes
 from seamark._state.gradients import Gradients
@@ -60,6 +61,10 @@ class TrackedState(LoopState):
     """As in ``Metadata``."""
     trace = ""
     """The value of ``Metadata.trace``."""
+    recorded_loss: tuple[int, float] | None = None
+    """As in ``Metadata``."""
+    setup = Setup({})
+    """The settings that the script's setup code has made."""
 
     def __init__(
         self, given: Mapping[str, Any], position: Callable[[], PackedState], left_out: Collection[int] = ()
@@ -170,6 +175,10 @@ class TrackedState(LoopState):
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
         packed |= entries(longest_pause=PAUSES.longest, trace=self.trace)
+        if self.setup.described:
+            packed |= entries(setup=self.setup.described)
+        if self.recorded_loss:
+            packed |= entries(recorded_loss=self.recorded_loss)
         if self.has_drill:
             packed |= entries(has_drill=True)
         return self.unchanged.left_out_of(packed) | self._position()

@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 
@@ -15,7 +15,8 @@ from seamark._objects.archive import CHUNKS
 from seamark._objects.chunks import ChunkedFile, DamagedObject
 from seamark._objects.locations import any_store
 from seamark._state.checksums import matches
-from seamark._state.schema import Content
+from seamark._state.encoding import unpack
+from seamark._state.schema import KEYS, Content, Metadata, PackedState, metadata
 from seamark._storage.disk.object_directory import StoredSnapshotFile, open_directory
 from seamark._storage.disk.reader import parts_of_step, snapshot_of_step
 from seamark._storage.disk.state_directory import StateDirectory
@@ -23,13 +24,16 @@ from seamark._storage.memory.index import state_of
 from seamark.checkpointing.marks import CheckpointError
 
 OF_A_SAVE = re.compile(r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|(step|snapshot)_\d+\..*\.json")
-OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|.*\.removed)|(loop|trainer|training|final)-\d+$")
+OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|\.parent|.*\.removed)|(loop|trainer|training|final)-\d+$")
 DEEPEST, MOST_FOLDERS = 2, 200
 """Limits on searching the user's own folders: the maximum depth, and the maximum number of subfolders of each."""
 
 
 class SavedStep(NamedTuple):
-    """A checkpoint of the run in ``directory``, with its size in bytes and the Unix time at which it was saved."""
+    """A checkpoint of the run in ``directory``, with its size in bytes and the Unix time at which it was saved.
+
+    ``loss`` is the latest one that a rank had recorded by then, in the step ``loss_step``.
+    """
 
     directory: str
     step: int
@@ -38,6 +42,8 @@ class SavedStep(NamedTuple):
     saved_at: float
     is_complete: bool
     is_pinned: bool
+    loss_step: int | None = None
+    loss: float | None = None
 
 
 def trainings_in(location: str, depth: int = 0) -> Iterator[str]:
@@ -65,7 +71,7 @@ def steps_in(location: str) -> Iterator[SavedStep]:
     files, pinned = list(directory.files()), directory.pinned()
     for step, is_snapshot in sorted({file[:2] for file in files}):
         own = [file for file in files if file[:2] == (step, is_snapshot)]
-        is_complete = bool(snapshot_of_step(directory, step) if is_snapshot else parts_of_step(directory, step))
+        saved = _metadata_of_snapshot(directory, step) if is_snapshot else _metadata_of_checkpoint(directory, step)
         size, at = sum(file.size for file in own), max(file.at for file in own)
         yield SavedStep(
             location,
@@ -73,9 +79,25 @@ def steps_in(location: str) -> Iterator[SavedStep]:
             is_snapshot,
             size,
             at,
-            is_complete,
+            saved is not None,
             step in pinned and (directory.has_manifests or not is_snapshot),
+            *(saved or {}).get("recorded_loss", ()),
         )
+
+
+def _metadata_of_checkpoint(directory: StateDirectory, step: int) -> Metadata | None:
+    """Returns the metadata of a checkpoint's first part, or None if the checkpoint is not complete."""
+    parts = parts_of_step(directory, step)
+    return (directory.read_metadata(parts[0], step) or {}) if parts else None
+
+
+def _metadata_of_snapshot(directory: StateDirectory, step: int) -> Metadata | None:
+    """Returns the recorded loss of an emergency checkpoint's first rank, or None if it is not complete."""
+    found = [file.description for file in snapshot_of_step(directory, step) if file.description]
+    if not found:
+        return None
+    entry = min(found, key=lambda each: each.rank).entries.get(KEYS["recorded_loss"])
+    return metadata(cast(PackedState, unpack(entry.skeleton, lambda tensor: None))) if entry else {}
 
 
 class StepContents:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import cast
 
-from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME
+from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME, SKIP_STEPS
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
 from seamark._worker.drill_stage import call_off_drill
@@ -42,7 +42,7 @@ def tell_unprotected(text: str) -> None:
     if REQUIRE_RESUME in os.environ:
         abort_job(reason := f"--require-resume has stopped the job. Without that option, it would warn: {text}")
         raise RestartAbort(reason)
-    tell_user(UNPROTECTED + text)
+    tell_user(UNPROTECTED + text + ". --skip-steps has no effect" * (SKIP_STEPS in os.environ))
     call_off_drill("the run is not protected")
 
 

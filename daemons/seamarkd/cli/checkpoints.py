@@ -6,7 +6,9 @@ import contextlib
 import importlib.util
 import itertools
 import json
+import math
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -51,7 +53,8 @@ def checkpoints() -> None:
       seamark checkpoints download s3://bucket/run files/    the files that the script has written
       seamark checkpoints delete s3://bucket/run             a finished run
 
-    To resume from an earlier step, add --resume-step N to the job's command (docs/train/buckets.md).
+    To go back to a step, or to start a new run from one, see --resume-step and --resume-from of seamark run
+    (docs/train/changes.md).
     """
 
 
@@ -60,7 +63,7 @@ def checkpoints() -> None:
 @click.option("--verify", "verifies", is_flag=True, help="Read all data. The exit code is 1 if a step is damaged.")
 @click.option("--json", "as_json", is_flag=True, help="Print the steps as JSON.")
 def list_steps(location: str, verifies: bool, as_json: bool) -> int:
-    """Shows the runs in LOCATION, with the size and age of each saved step, and whether it is complete."""
+    """Shows the runs in LOCATION, with their parents, and the size, age and recorded loss of each saved step."""
     with _explained():
         steps = _steps_in(location)
         places = dict.fromkeys(
@@ -72,16 +75,22 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         rows = [saved._asdict() | ({"damage": damages[saved]} if saved in damages else {}) for saved in steps]
         for row in rows:
             row["is_finished"] = (run := runs.get(stored_runs.run_of(row["directory"]))) is not None and run.is_finished
+            row["parent"] = {"run": run.parent.run, "step": run.parent.step} if run and run.parent else None
+            # JSON has no NaN.
+            if isinstance(loss := row["loss"], float) and not math.isfinite(loss):
+                row["loss"] = str(loss)
         click.echo(printable_json(json.dumps(rows, indent=2)))
     elif not steps and not any(run.is_finished for run in runs.values()):
         click.echo(printable(_nothing_in(location)))
     for training, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
-        table = Table("step", "size", "age", "kind", "state", box=None, padding=(0, 0, 0, 2))
+        table = Table("step", "size", "age", "kind", "state", "loss", box=None, padding=(0, 0, 0, 2))
         for saved in own:
             kind = ("emergency" if saved.is_emergency else "checkpoint") + (", pinned" if saved.is_pinned else "")
             state = "DAMAGED" if damages.get(saved) else "verified" if saved in damages else "complete"
             age = duration(max(0.0, time.time() - saved.saved_at))
-            table.add_row(str(saved.step), decimal(saved.size), age, kind, state if saved.is_complete else "incomplete")
+            state = state if saved.is_complete else "incomplete"
+            loss = "" if saved.loss is None else f"{saved.loss:.5g} in step {saved.loss_step}"
+            table.add_row(str(saved.step), decimal(saved.size), age, kind, state, loss)
         Console().print(Text(printable(urls.relative(training) + _script_of(training)), "bold"), soft_wrap=True)
         Console().print(table)
     for run in [] if as_json else runs.values():
@@ -89,6 +98,9 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         if run.is_finished or run.outputs:
             state = "has finished" if run.is_finished else "has not finished"
             click.echo(printable(f"{urls.relative(run.directory)} {state}" + f", and has {files}" * bool(run.outputs)))
+        if parent := run.parent:
+            start = f"has started from step {parent.step} of {urls.relative(parent.run)}"
+            click.echo(printable(f"{urls.relative(run.directory)} {start}"))
     for damage in filter(None, damages.values()):
         click.echo(printable(f"seamark: {damage}"), err=True)
     return FAILED if any(damages.values()) else SUCCEEDED
@@ -194,9 +206,15 @@ def _steps_in(location: str) -> list[SavedStep]:
 
 def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedStep:
     steps = [saved for saved in steps if saved.directory == location] or steps
-    if len(trainings := dict.fromkeys(urls.relative(saved.directory) for saved in steps)) != 1:
-        raise CheckpointError(f"choose one of these runs: {listed(trainings)}" if steps else _nothing_in(location))
-    complete = [saved for saved in steps if saved.is_complete]
+    # A custom loop's final checkpoint is in a directory beside its others.
+    places = (re.sub(r"/final-(\d+)$", r"/loop-\1", saved.directory) for saved in steps)
+    if len(trainings := dict(zip(places, (urls.relative(saved.directory) for saved in steps), strict=True))) != 1:
+        raise CheckpointError(
+            f"choose one of these runs: {listed(trainings.values())}" if steps else _nothing_in(location)
+        )
+    complete = sorted(
+        (each for each in steps if each.is_complete), key=lambda each: (each.step, "/final-" in each.directory)
+    )
     if wanted := [saved for saved in complete if step in (None, saved.step)]:
         return wanted[-1]
     known = listed(str(saved.step) for saved in reversed(complete)) or "none"

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Callable
 from typing import NamedTuple
 
 from seamark._base import urls
+from seamark._base.exceptions import RestartAbort
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import any_store
 from seamark.checkpointing.marks import CheckpointError
 from seamark.integrations.runs import finished
+from seamark.integrations.runs.parent import Parent
+from seamark.integrations.runs.record import read_events
 from seamark.integrations.runs.travel import lists
 from seamark.integrations.runs.travel.lists import OutputEntry, OutputList, Shelf
 from seamark.integrations.runs.travel.unpacking import Unpacker
@@ -25,11 +29,12 @@ PROBLEMS = {
 
 
 class StoredRun(NamedTuple):
-    """A run's directory, whether the run has finished, and the newest list of outputs of each host that has one."""
+    """A run's directory, whether it has finished, the newest list of outputs of each host, and its parent."""
 
     directory: str
     is_finished: bool
     outputs: dict[int, OutputList]
+    parent: Parent | None = None
 
     @property
     def files(self) -> list[OutputEntry]:
@@ -57,7 +62,11 @@ def read_run(directory: str) -> StoredRun:
         outputs = {host: Shelf(directory, host).read(name) for host, name in names.items() if name}
     except DamagedObject as error:
         raise CheckpointError(str(error)) from None
-    return StoredRun(directory, finished.is_finished(directory), outputs)
+    parent = None
+    # The checkpoints of a run with a damaged record can still be listed and exported.
+    with contextlib.suppress(RestartAbort):
+        parent = Parent.noted_in(read_events(directory))
+    return StoredRun(directory, finished.is_finished(directory), outputs, parent)
 
 
 def download(run: StoredRun, target: str, on_progress: Callable[[int], object]) -> tuple[int, list[str]]:

@@ -4,8 +4,6 @@ SAVES = "saves step"
 """The prefix of a job's status while it writes an emergency checkpoint."""
 NOTHING_KNOWN = "no step is on the disk, unless the script has saved one by itself"
 GOES_ON = "to go on from there, run the job's command again"
-RUN_WITH = ", run the command with "
-"""Precedes the options, in a shell's syntax, with which ``seamark run`` prints the whole command."""
 NOTHING_KEPT = "Seamark keeps no saved state of this job"
 RUNS = "runs"
 ROUTINE = ("waits for nodes", "starts the ", "all ranks completed", "stops the workers")

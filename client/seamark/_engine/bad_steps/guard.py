@@ -18,8 +18,9 @@ from typing import Any
 import torch
 import xxhash
 
-from seamark._base.environment import NODE
+from seamark._base.environment import NODE, SKIP_STEPS
 from seamark._base.exceptions import RestartAbort
+from seamark._base.step_ranges import first_step_from, parse_step_ranges
 from seamark._engine.bad_steps import skipping
 from seamark._engine.bad_steps.verdicts import (
     BadStep,
@@ -106,7 +107,7 @@ class StepGuard:
     def __init__(
         self, state: TrainingState, memory: HostMemory | None, shards: Sequence[Shard], mode: str | None
     ) -> None:
-        self._mode = mode_from(mode, os.environ)
+        self._mode, self._left_out = mode_from(mode, os.environ), parse_step_ranges(os.environ.get(SKIP_STEPS, ""))
         # An optimizer's hook refers to the snapshots, and the models must be free as soon as the script lets go.
         self._state: TrainingState = weakref.proxy(state)
         self._memory, self._rank, self._ranks = memory, own_rank(), len(shards)
@@ -139,12 +140,10 @@ class StepGuard:
         """Prepares to check or skip ``step``. Call it once the training objects hold the state of that step."""
         skipping.end()
         self.raise_if_refused()
-        if self._mode == "off":
-            return
-        if self._good is None:
+        if self._good is None and self._mode != "off":
             self._begin(step)
         self.note_gradient()
-        if step in self._history.skipped:
+        if step in self._history.skipped or self.first_left_out(step) == step:
             skipping.begin(self._state)
 
     @staticmethod
@@ -166,7 +165,12 @@ class StepGuard:
         """Returns the first step after ``step`` that is skipped or that `needs` a snapshot, or an earlier one."""
         if self._history.case:
             return step + 1
-        return min((max(skipped, step + 1) for skipped in self._history.skipped if skipped >= step), default=NEVER)
+        steps = (*self._history.skipped, self.first_left_out(step))
+        return min(max(skipped, step + 1) for skipped in steps if skipped >= step)
+
+    def first_left_out(self, step: int) -> int:
+        """Returns the first step from ``step`` on whose updates ``--skip-steps`` leaves out, or `NEVER`."""
+        return first_step_from(self._left_out, step, NEVER)
 
     @property
     def has_case(self) -> bool:

@@ -53,6 +53,7 @@ class ResumeChecker:
         self._source, directory = run.call.state_source, run.training.directory
         state.trace = (saved or {}).get("trace") or run.training.job
         self._trace = StoredTrace(state.trace, run.training.memory, directory and urls.absolute(directory))
+        self._state, state.recorded_loss = state, (saved or {}).get("recorded_loss")
         self._recorder = Recorder(state, self._after_observation)
         self._lock = threading.Lock()
         """Protects the records, which the training loop and the thread of the votes both collect."""
@@ -78,9 +79,13 @@ class ResumeChecker:
             self._why_not = "the world size has changed"
         elif run.repeats_bad_step:
             self._why_not = "a bad step is computed again"
+        elif run.is_of_parent:
+            self._why_not = "the run starts from its parent"
         elif trace:
             self._first = {record.step: record for record in trace.records}
-            self._expected = sorted(step for step in self._first if step >= run.step)[:MOST_COMPARED]
+            # The first pass may have made the updates that this one leaves out.
+            last = run.guard.first_left_out(run.step)
+            self._expected = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
             SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
@@ -149,6 +154,8 @@ class ResumeChecker:
         with self._lock:
             if new := {record.step: record for record in self._recorder.collect()}:
                 self._records = self._records | new
+                if (latest := new[max(new)]).losses:
+                    self._state.recorded_loss = latest.step, latest.losses[0]
                 self._store()
 
     def _store(self) -> None:

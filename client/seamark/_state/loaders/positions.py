@@ -257,5 +257,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
     change = f"the number of ranks has changed from {before.ranks} to {now.ranks}"
     if before.ranks == now.ranks:
         change = "the batch size or the sampler has changed"
-    tell_user(f"{change}: in epoch {position.epoch} of {call}, {result}")
+    # A custom loop does not know which epoch it is.
+    epoch = "the interrupted pass" if call.startswith("the loop") else f"epoch {position.epoch}"
+    tell_user(f"{change}: in {epoch} of {call}, {result}")
     return found

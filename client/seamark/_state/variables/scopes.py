@@ -93,6 +93,10 @@ class Scopes:
             return frame.f_code.co_filename, frame.f_code.co_name
         return frame.f_code.co_filename if frame else str(self.globals_of(scope).get("__file__", "")), None
 
+    def line_of(self, scope: str) -> int:
+        """Returns the line at which a scope's code is running, or 0 if it is not."""
+        return frame.f_lineno if (frame := dict(self._frames()).get(scope)) else 0
+
     def assign(self, scope: str, values: Mapping[str, Any]) -> None:
         """Assigns variables in ``scope``, skipping functions that are not running and locals that no longer exist."""
         frame = dict(self._frames()).get(scope)

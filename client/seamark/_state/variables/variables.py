@@ -6,18 +6,22 @@ import bisect
 import contextlib
 import functools
 import inspect
+import math
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._base.user_code import is_users_class
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import first_use, kinds, leave_out
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
+from seamark._state.variables.constants import constants_at
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
@@ -52,6 +56,8 @@ class Variables:
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
         restored_names: the variables, attributes and items that the latest `load` has restored.
+        keeps_constants: whether the script may have been edited, so that its constants are not restored.
+        kept_constants: the name, saved value and present value of each constant that differs for that reason.
     """
 
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
@@ -59,6 +65,8 @@ class Variables:
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.clocks = ClockReadings(baseline)
         self.restored_names: tuple[str, ...] = ()
+        self.keeps_constants = False
+        self.kept_constants: dict[tuple[str, Any, Any], None] = {}
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
@@ -249,7 +257,7 @@ class Variables:
         Raises:
             RestartAbort: weights would be lost.
         """
-        if (saved := _of_snapshot(state)) is None:
+        if (saved := self._to_restore(state)) is None:
             load_objects()
             return
         SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
@@ -292,7 +300,7 @@ class Variables:
 
     def not_restored(self, state: Mapping[str, Any]) -> list[str]:
         """Returns the variables that differ from the snapshot right after `load`, except those that it reported."""
-        if (saved := _of_snapshot(state)) is None:
+        if (saved := self._to_restore(state)) is None:
             return []
         paths = VariableComparison(saved, self._write(WHOLE, tuple, looks=False).result()).differences()
         # The items of a set have no order by which they could be compared.
@@ -301,7 +309,7 @@ class Variables:
 
     def preview(self, state: Mapping[str, Any]) -> None:
         """Restores the variables from a snapshot, without iterator positions and without warnings."""
-        if saved := _of_snapshot(state):
+        if saved := self._to_restore(state):
             VariableReader(self.baseline, saved, {}).apply()
 
     def go_back_to_start(self, state: Mapping[str, Any]) -> None:
@@ -315,14 +323,51 @@ class Variables:
 
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Restores the result of `small`. Values that were too large for it come from the later snapshot ``state``."""
-        small = leave_out.left_out().removed_from(small)
-        if later := _of_snapshot(state):
+        small = self._without_constants(leave_out.left_out().removed_from(small))
+        if later := self._to_restore(state):
             left = {path for path, node in small["data"] if node[0] == "left"}
             for path, part, keys, values, removed in small["changes"]:
                 pairs = zip(keys, values, strict=True) if removed is not None else ()
                 left |= {(*path, part, key) for key, value in pairs if type(value) is tuple and value[0] == "left"}
             VariableReader(self.baseline, later, {}).apply(only=left)
         VariableReader(self.baseline, small, {}).apply()
+
+    def keep_new_numbers(self, saved: Mapping[str, Any], but: Iterable[object]) -> list[tuple[str, Any, Any]]:
+        """Resets the numbers that this setup has made differently from the one that has ``saved`` these variables.
+
+        Call it after `load`. The objects in ``but`` are left alone. Returns the name and both initial values of each.
+        """
+        clocks, others, found = {path for path, *_ in saved.get("clocks", ())}, set(map(id, but)), []
+        self._initial = {}
+        for path, part, keys, values, _ in saved.get("initial", ()):
+            node = self.baseline.resolve(path)
+            if not node or part not in node.holders or id(thing := node.get()) in others:
+                continue
+            if node.parent and not (type(thing) in (dict, *kinds.NAMESPACES) or is_users_class(type(thing))):
+                continue
+            for key, before in zip(keys, values, strict=True):
+                if _is_other_number(before, now := node.holders[part].first.get(key)) and (*path, key) not in clocks:
+                    VariableReader(self.baseline, {"changes": [(path, part, [key], [now], [])], "data": []}, {}).apply()
+                    found.append((shown((*path, part, key)), before, now))
+        return found
+
+    def _to_restore(self, state: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        return (saved := _of_snapshot(state)) and self._without_constants(saved)
+
+    def _without_constants(self, saved: Mapping[str, Any]) -> Mapping[str, Any]:
+        if not self.keeps_constants:
+            return saved
+        scopes, variables, changes = self.baseline.scopes, self.baseline.variables(also_unused=True), []
+        for path, part, keys, values, removed in saved["changes"]:
+            if len(path) == 1 and (present := variables.get(path[0])):
+                constants = constants_at(scopes.source_of(path[0])[0], scopes.line_of(path[0]), present)
+                pairs = dict(zip(keys, values, strict=True))
+                for name in sorted(constants & pairs.keys()):
+                    if type(before := pairs.pop(name)) in kinds.SCALARS and repr(before) != repr(present[name]):
+                        self.kept_constants[name, repr(before), repr(present[name])] = None
+                keys, values = list(pairs), list(pairs.values())
+            changes.append((path, part, keys, values, removed))
+        return {**saved, "changes": changes}
 
     def _undo_changes(self, but: Mapping[str, Any]) -> None:
         """Resets changed scalars to their baseline values, unless the saved changes ``but`` cover them.
@@ -374,6 +419,13 @@ class Variables:
         for why in dict.fromkeys(new.values()):
             names = tuple(name for name in new if new[name] == why)
             tell_user(f"a fault would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+
+
+def _is_other_number(before: float, now: object) -> bool:
+    """Whether a setup has made another number. A result may have other last digits, and a Unix time is no setting."""
+    if not isinstance(now, int | float) or repr(before) == repr(now):
+        return False
+    return not isinstance(now, float) or not (math.isclose(before, now, rel_tol=1e-4) or 1e9 < now <= time.time())
 
 
 def _suspect_inputs(paths: Iterable[Path]) -> None:

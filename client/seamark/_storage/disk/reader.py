@@ -92,7 +92,7 @@ class StateReader:
                 f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
                 f"{cause} save was cut off or damaged"
             )
-        if (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
+        if only is None and (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
             self._directory.add(own)
         return newest

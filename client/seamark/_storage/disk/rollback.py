@@ -1,14 +1,18 @@
-"""Implements ``seamark run --resume-step``, a one-time rollback to an earlier checkpoint.
+"""Reads the checkpoint that the user has chosen with ``--resume-step`` or ``--resume-from``.
 
-A cluster scheduler reruns the same command after each preemption. A marker file therefore records the rollback, and the
+A cluster scheduler reruns the same command after each preemption. A marker file therefore records a rollback, and the
 option is ignored from then on.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shortening import listed
 from seamark._objects.saves import ROLLBACK
+from seamark._state.schema import Shard
+from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Template
@@ -33,6 +37,16 @@ def roll_back(directory: StateDirectory, reader: StateReader, template: Template
         )
         raise RestartAbort(f"--resume-step: {directory.path} has no usable checkpoint of step {step}. {others}")
     return found
+
+
+def read_parent(location: str, step: int, shards: Sequence[Shard], template: Template) -> Found:
+    """Loads a checkpoint of another run, and changes nothing in its directory. Collective."""
+    if found := StateReader(open_directory(location), list(shards)).read_newest(template, only=step):
+        return found
+    raise RestartAbort(
+        f"--resume-from: the checkpoint of step {step} in {location} is gone, incomplete or damaged, and this run has "
+        "none of its own yet. Choose another with --resume-step: seamark checkpoints list --verify shows the steps"
+    )
 
 
 def confirm(directory: StateDirectory, step: int) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 
+from seamark._base.exceptions import RestartAbort
 from seamark._worker.hook_errors import has_failed, tell_unprotected
+from seamark._worker.notices import abort_job
 from seamark.integrations.runs.run import RUN
 
 NOTHING = (
@@ -30,6 +32,9 @@ def has_found_trainer() -> bool:
 def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     """Marks the run as unprotected, and tells the user why it gets no snapshots."""
     note_found(is_trainer=is_trainer)
+    if is_trainer and RUN.parent and RUN.outputs.is_replaying:
+        abort_job(text := f"--resume-from: this training can't have the state of its parent, because {reason}")
+        raise RestartAbort(text)
     tell_unprotected(f"this training runs without auto-resume, because {reason}")
     RUN.leave_unprotected()
 

@@ -53,6 +53,7 @@ from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._resume.duties import Unsavable
 from seamark._resume.lifecycle import Lifecycle, LoopRecord
+from seamark._state.changes import Setup
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries
@@ -77,6 +78,8 @@ from seamark.integrations.runs.trainings import RecordedTraining, describe, pack
 
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
+BETWEEN_EPOCHS = "is between epochs"
+"""The key in a final state's ``Metadata.loop`` that says whether another run can continue from that state."""
 DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
 """Matches a calendar date or a Unix timestamp."""
 
@@ -100,6 +103,8 @@ class TrainerAdapter:
         saved: after `begin`, the extra data that the framework stored with the restored state, or None if no state was
             found.
         has_ended: whether the state is from after the last step.
+        is_between_epochs: whether it is the final state of the run's parent, so that training goes on with the next
+            epoch. Call `load` right after `begin` then.
     """
 
     def __init__(
@@ -126,8 +131,8 @@ class TrainerAdapter:
             tell_user(advice)
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
-        self.has_ended = False
-        self._position = LoopPosition()
+        self.has_ended = self.is_between_epochs = False
+        self._position, self._at_end = LoopPosition(), dict[str, Any]()
         self._state: TrackedState | None = None
 
     @property
@@ -189,6 +194,7 @@ class TrainerAdapter:
             self._beside, self._frozen = beside, FrozenWeights(frozen, _names_of_weights(objects))
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
+            state.setup = Setup({**objects, **self._attributes.objects})
             # A checkpoint that the framework has loaded has changed the objects.
             built = (
                 describe(objects, state.state.settings.first, {"the loader": loader}) if RUN.pid and not step else {}
@@ -207,6 +213,8 @@ class TrainerAdapter:
         )
         if self.lifecycle.pending:
             self.has_ended, self.saved = self.lifecycle.pending.saved["loop"]
+            if self.has_ended and run.is_of_parent and run.may_go_back:
+                self._continue_parent()
         elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
             tell_user(
                 f"resuming from the trainer's checkpoint of step {step}, because {self.directory} has nothing "
@@ -220,6 +228,15 @@ class TrainerAdapter:
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
+
+    def _continue_parent(self) -> None:
+        if not self.saved or not self.saved.get(BETWEEN_EPOCHS):
+            with explained():
+                raise RestartAbort(
+                    f"--resume-from: step {self.run.step} is the state after the trainer's end, which has no position "
+                    "in the data. Choose an earlier one with --resume-step: seamark checkpoints list shows the steps"
+                )
+        self.has_ended, self.is_between_epochs = False, True
 
     def _tracked(self, objects: Mapping[str, Any], left_out: set[int]) -> TrackedState:
         try:
@@ -273,12 +290,13 @@ class TrainerAdapter:
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
 
-    def end(self, *, is_early: bool = False) -> None:
+    def end(self, *, is_early: bool = False, is_between_epochs: bool = False) -> None:
         """Keeps the final state, so that a fault in the rest of the script does not repeat the training.
 
         Args:
             is_early: whether the trainer stopped before its last step. An early stop after a signal leaves the run
                 unfinished.
+            is_between_epochs: whether a longer training would have had this very state before its next epoch.
         """
         lifecycle, state = self.lifecycle, self._state
         is_protected = lifecycle.is_stepping or lifecycle.pending is not None
@@ -292,8 +310,14 @@ class TrainerAdapter:
             # A restart after the last step has the final state only in memory.
             is_unsaved = RUN.ending.is_kept and self.run.call.state_source != "disk"
             if (not self.has_ended or is_unsaved) and lifecycle.is_stepping:
-                self.has_ended, self._position.epoch = True, None
+                is_first_end, self.has_ended, self._position.epoch = not self.has_ended, True, None
+                self._at_end = {
+                    BETWEEN_EPOCHS: is_between_epochs if is_first_end else (self.saved or {}).get(BETWEEN_EPOCHS)
+                }
                 with lifecycle.collectives():
+                    if RUN.ending.is_kept and not self._at_end[BETWEEN_EPOCHS]:
+                        RUN.note_dead_end(self.run.step)
+                        self.run.save_newest_snapshot()
                     state.before_snapshot()
                     self.run.keep_until_exit(state)
             self.run.training.mark(self.run.step, has_ended=True)
@@ -304,7 +328,7 @@ class TrainerAdapter:
         self._note_end(has_ended=True)
 
     def _packed_loop(self) -> dict[str, Any]:
-        own = entries(loop=(self.has_ended, self._beside()), frozen_weights=self._frozen.packed())
+        own = entries(loop=(self.has_ended, self._beside() | self._at_end), frozen_weights=self._frozen.packed())
         if sketches := self._frozen.sketches():
             own |= entries(frozen_sketches=sketches)
         return own | self._position.packed_epoch() | (packed_files() if RUN.pid else {})

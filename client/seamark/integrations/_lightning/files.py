@@ -65,7 +65,11 @@ class Files:
         """
         trainer, package = self._trainer, package_of(self._trainer)
         for logger, version in zip(self._numbered_loggers(), self._earlier.get("versions", ()), strict=False):
-            if type(version) is int:
+            # A run with a parent continues its logs only if it writes to the same place.
+            is_there = not RUN.parent or RUN.outputs.journal.has(
+                os.path.realpath(f"{logger.root_dir}/version_{version}")
+            )
+            if type(version) is int and is_there:
                 set_version(logger, version)
         if own_rank() == 0:
             self._recorded.note(f"versions of {self._note}", [logger.version for logger in self._numbered_loggers()])

@@ -39,6 +39,7 @@ from seamark.integrations._lightning.data import Loaders
 from seamark.integrations._lightning.files import Files
 from seamark.integrations.runs.directory import saved_at
 from seamark.integrations.runs.names import DIRECTORY
+from seamark.integrations.runs.run import RUN
 
 OLDEST, NEWEST = (2, 5), (2, 6)
 """The oldest and newest Lightning versions that this module is tested with."""
@@ -175,6 +176,7 @@ class FitLoop:
         """The optimizers and LR schedulers at the start of training."""
         self._step_at_fetch: int | None = None
         """Lightning's ``global_step`` when the current batch was fetched, or None if there was no batch."""
+        self._first_hyperparameters: dict[str, Any] = {}
         self._left_out: Any = None
         """The checkpoint that would have been loaded, if the saved state is used in its place."""
 
@@ -232,6 +234,7 @@ class FitLoop:
                 raise RestartAbort(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
         self._is_on, self._saved = True, adapter.saved
         self._stepped = [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]
+        self._first_hyperparameters = self._hyperparameters()
         if self._saved is not None and adapter.has_ended:
             self._load(is_last=True)
 
@@ -293,27 +296,42 @@ class FitLoop:
 
     def _end(self, on_train_end: Callable[[], None]) -> None:
         # The final state is from before these hooks, so that they can run again as they did the first time.
-        self._adapter.end(is_early=self._trainer.should_stop)
+        trainer = self._trainer
+        has_all_epochs = not trainer.should_stop and not 0 <= trainer.max_steps <= trainer.global_step
+        self._adapter.end(is_early=trainer.should_stop, is_between_epochs=has_all_epochs)
         on_train_end()
 
     # --- the state -----------------------------------------------------------------------------------------
 
     def _load(self, *, is_last: bool) -> None:
         assert self._saved is not None
+        directories = [
+            (callback, getattr(callback, "dirpath", None)) for callback in self._trainer.checkpoint_callbacks
+        ]
         self._adapter.load(is_last=is_last)
         self._progress.load(self._saved["progress"])
-        self._trainer.lightning_module.hparams.update(self._saved["hyperparameters"])
+        values, recorded = self._saved["hyperparameters"], self._adapter.recorded
+        if recorded and recorded.is_edited:
+            before, now = self._saved.get("first hyperparameters", values), self._first_hyperparameters
+            values = {name: value for name, value in values.items() if before.get(name) == now.get(name)}
+        self._trainer.lightning_module.hparams.update(values)
+        for callback, directory in directories if self._adapter.run.is_of_parent else ():
+            callback.dirpath = directory
         if is_last:
             self._saved = None
 
     def _beside(self) -> dict[str, Any]:
-        settings = self._trainer.lightning_module.hparams.items()
         return {
             "progress": self._progress.packed(),
             "epoch_begin": self._epoch_begin,
             "loaders": self._loaders.packed(),
-            "hyperparameters": {name: value for name, value in settings if type(value) in (bool, int, float)},
+            "hyperparameters": self._hyperparameters(),
+            "first hyperparameters": self._first_hyperparameters,
         }
+
+    def _hyperparameters(self) -> dict[str, Any]:
+        settings = self._trainer.lightning_module.hparams.items()
+        return {name: value for name, value in settings if type(value) in (bool, int, float)}
 
     def _optimizers_and_schedules(self) -> list[Any]:
         return [
@@ -411,6 +429,8 @@ class AsWithoutSeamark(FitLoop):
     def _choose(self, given: Any) -> Any:
         first = self._files.first_checkpoint(given)
         self._left_out = given if self._has_state else None
+        if self._left_out:
+            RUN.before_read(os.path.realpath(given))
         return None if self._has_state else first
 
     def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
@@ -424,6 +444,11 @@ class AsWithoutSeamark(FitLoop):
             tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
         super()._begin(self._name())
         self._files.write()
+        if (saved := self._saved) is not None and self._adapter.is_between_epochs:
+            self._loaders.make_again(saved["loaders"])
+            self._load(is_last=True)
+            self._loaders.load_generators(saved["loaders"])
+            self._files.load(saved["files"])
 
     def _start_epoch(self, start: Callable[[], None]) -> None:
         self._batches = None

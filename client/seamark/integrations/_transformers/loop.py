@@ -110,8 +110,9 @@ def attach() -> None:
                         f"{Path(output)}"
                     )
                 hooks.enter_context(TrainerLoop(trainer, adapter, is_named=True).attached())
-                has_snapshot = adapter.run.prefers_snapshot()
-                resume_from_checkpoint = None if has_snapshot else _usable(resume_from_checkpoint, trainer)
+                # The output directory of a run with a parent may have that parent's later checkpoints.
+                has_state = adapter.run.prefers_snapshot() or bool(adapter.run.parent and adapter.run.parent[1])
+                resume_from_checkpoint = None if has_state else _usable(resume_from_checkpoint, trainer)
             return run(resume_from_checkpoint)
 
     patch(Trainer, "train", train)
@@ -176,9 +177,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._adapter, self._is_named = trainer, adapter, is_named
         self._lifecycle = adapter.lifecycle
         self._history = _History()
-        self._is_on = self._has_epoch = False
+        self._is_on = self._has_epoch = self._has_length = False
         self._saved: Mapping[str, Any] | None = None
         """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
+        self._first_epoch = 0
+        """The number of epochs that the run's parent has finished, if this run starts from its final state."""
         self._epoch = self._skipped = 0
         """The current epoch, and how many of its batches the trainer skipped to resume from its own checkpoint."""
         self._until_loaded = contextlib.ExitStack()
@@ -247,6 +250,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             if adapter.has_ended:
                 # After its last checkpoint the trainer begins no epoch, but it still computes what train() returns.
                 self._load_ended()
+            elif adapter.is_between_epochs:
+                self._load_finished_parent()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         """Marks the step as complete, before the trainer logs, evaluates and saves."""
@@ -263,7 +268,15 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         """Keeps the final state. Called after the trainer has loaded its best model."""
         if self._saved is not None:
             self._load(is_last=True)
-        self._adapter.end(is_early=self._trainer.state.global_step < self._trainer.state.max_steps)
+        state = self._trainer.state
+        self._adapter.end(is_early=state.global_step < state.max_steps, is_between_epochs=self._is_between_epochs())
+
+    def _is_between_epochs(self) -> bool:
+        """Whether the trainer has ended with an epoch, and has done nothing that a longer training would not have."""
+        args, state = self._trainer.args, self._trainer.state
+        has_evaluated = args.eval_strategy == "steps" and state.global_step % state.eval_steps
+        is_at_boundary = self._has_length and state.epoch == self._epoch + 1 and state.global_step == state.max_steps
+        return bool(is_at_boundary and not has_evaluated and not args.load_best_model_at_end)
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -273,6 +286,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         given |= zip(list(inspect.signature(Trainer._run_epoch).parameters)[1:], in_order, strict=False)
         trainer, saved, loader = self._trainer, self._saved, given["train_dataloader"]
         self._has_epoch, self._epoch, self._skipped = True, given["epoch"], 0
+        self._has_length = transformers.trainer_utils.has_length(loader)
+        if self._epoch < self._first_epoch:
+            if self._epoch == self._first_epoch - 1:
+                self._until_loaded.close()
+            return None
         if saved is not None and self._adapter.has_ended:
             trainer.control.should_training_stop = True
             return None
@@ -338,6 +356,15 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._trainer.state.best_model_checkpoint = None
         # The trainer adds the loss since its last log to the total, which has it already.
         self._trainer._tr_loss = torch.zeros_like(self._trainer._tr_loss)
+
+    def _load_finished_parent(self) -> None:
+        assert self._saved is not None
+        trainer, self._first_epoch = self._trainer, self._saved["epoch"] + 1
+        self._load(is_last=True)
+        self._saved = None
+        # The parent's trainer has summed up its training.
+        trainer._total_loss_scalar -= trainer._tr_loss.item()
+        trainer.state.log_history[:] = (entry for entry in trainer.state.log_history if "train_runtime" not in entry)
 
     def _beside(self) -> dict[str, Any]:
         history = self._history.packed(self._trainer.state.log_history)

@@ -20,6 +20,7 @@ from seamark._resume.lifecycle import Lifecycle
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
+from seamark._state.unchanged import UnchangedTensors
 from seamark._torch.group import own_rank
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
@@ -112,6 +113,13 @@ class Cursor:
         by_hand = entries(loop_without_optimizer=self.by_hand.site) if self.by_hand else {}
         return entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files()
 
+    def packed_after_loop(self) -> PackedState:
+        """Returns the state after the outermost loop's last item. A run whose loop has more items can continue it."""
+        self.state.before_snapshot()
+        # An export needs the frozen weights too.
+        self.state.unchanged = UnchangedTensors(self.state.state)
+        return self.state.for_snapshot() | entries(levels=[self.outermost.packed() | {"ended": [], "is_over": True}])
+
     @timed
     def moment(self) -> bytes | None:
         """Serializes the small values of the current state, for ``Level.entry`` and ``Level.top``."""
@@ -156,7 +164,7 @@ class Cursor:
         if self._is_of_earlier_run:
             self.name()
         self._lifecycle.step_begins()
-        return item
+        return [] if saved.get("is_over") else item
 
     def rewind(self, moment: bytes | None, variables: Any = None) -> None:
         """Restores the saved ``moment`` or ``variables`` for the code that runs again before the next inner loop."""

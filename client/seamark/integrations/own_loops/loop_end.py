@@ -1,7 +1,8 @@
 """Saves the objects of a custom loop that has ended, for a finished run that stays.
 
-A snapshot is from the start of a step, and a restart repeats the end of the loop from there. The final state has no
-such position, so it goes to a directory of its own.
+A snapshot is from the start of a step, and a restart repeats the end of the loop from there. So the final state goes to
+a directory of its own. Another run can continue from it if the loop has used all its items. After a ``break``, the
+position is not known, and the latest snapshot stays too.
 """
 
 from __future__ import annotations
@@ -11,13 +12,12 @@ import sys
 import traceback
 
 from seamark._engine.training_run import TrainingRun
-from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import world_size
 from seamark._worker import script_handlers
 from seamark._worker.hook_errors import has_failed
 from seamark._worker.preemption import has_sigterm
 from seamark._worker.user_stops import is_job_interrupted
-from seamark.integrations.own_loops.level import Level
+from seamark.integrations.own_loops.cursor import Cursor
 from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.runs.run import RUN
 
@@ -25,12 +25,13 @@ DROPS_ITERATOR = ("POP_TOP", "POP_ITER", "END_FOR")
 """The instructions with which ``break`` and ``return`` leave a loop. None of them can raise an exception."""
 
 
-def save_final_state(run: TrainingRun, state: TrackedState, level: Level, *, has_updated: bool) -> None:
+def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> None:
     """Writes the final checkpoint if all ranks have left the outermost loop at this step, and none by an exception.
 
     Args:
         has_updated: whether the step in progress has made its update.
     """
+    level = cursor.outermost
     is_stopped = has_failed() or has_sigterm() or is_job_interrupted() or script_handlers.stop_request()
     # A restart only passes through a loop before the last one, whose final state is saved.
     if is_stopped or not run.may_go_back or not (level.is_exhausted or _is_left_on_purpose()):
@@ -40,6 +41,10 @@ def save_final_state(run: TrainingRun, state: TrackedState, level: Level, *, has
         # The script may have destroyed its process group.
         if world_size() != len(run.shards) or not Meeting(f"end of {level.site.name}/{level.number}/{step}").attend():
             return
+        if not level.is_exhausted:
+            RUN.note_dead_end(step)
+            run.save_newest_snapshot()
+        state = cursor.packed_after_loop if level.is_exhausted else cursor.state.packed
         error = run.write_apart(RUN.ending.final_directory(RUN.directory, RUN.trainings[-1].number), step, state)
     except (RuntimeError, OSError) as problem:
         # A rank has died, which the script's next collective shows too.

@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from seamark._state import megatron
+from seamark._state.changes import Setup
 from seamark._state.settings import Settings
 from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._state.unchanged import UnchangedTensors, sample_frozen
@@ -49,6 +51,7 @@ class Start:
         self._engines = deepspeed.Engines(self._named(nn.Module))
         self.objects = self._engines.unwrapped(self.objects)
         self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
+        self._setup = Setup(self.objects | self._named(LRScheduler))
         is_compared = RUN.record.rank == 0
         self.built = (
             describe(self.objects, self._settings.first, self._named(DataLoader))
@@ -86,7 +89,7 @@ class Start:
             raise Unsupported(f"no variable of the script refers to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
-        state.gradients.updates_in_each_step = True
+        state.setup, state.gradients.updates_in_each_step = self._setup, True
         state.unchanged = UnchangedTensors(state.state, self.frozen)
         state.keep_variables(Variables(self.baseline, iterators))
         return state

@@ -349,7 +349,7 @@ class Tracker:
             self._backward, self._updates_outside_loops = unseen_updates.BackwardWatch(), 0
             if RUN.ending.is_kept and self._lifecycle and self._lifecycle.is_stepping:
                 with contained():
-                    save_final_state(self._lifecycle.run, cursor.state, level, has_updated=self._has_updated)
+                    save_final_state(self._lifecycle.run, cursor, has_updated=self._has_updated)
             self._close()
         elif cursor and not is_seeking and self.levels:
             has_break = not level.is_exhausted and ": while" not in name

@@ -14,7 +14,7 @@ import itertools
 import os
 import shutil
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -68,11 +68,14 @@ class Aside:
     def __init__(self, record: RunRecord) -> None:
         self._record, self.step, self.attempt = record, 0, f"{record.job} {record.restarts}"
         self._cuts: dict[str, list[Piece]] = {}
+        self.before_change: Callable[[str], object] = bool
+        """Is told each file that is about to be moved, cut or overwritten."""
 
     # --- taking away ---------------------------------------------------------------------------------------
 
     def remove(self, path: str, *, is_waiting: bool = False, rank: int | None = None) -> None:
         """Moves a file aside."""
+        self.before_change(path)
         piece = self._new_piece(path, is_waiting=is_waiting, rank=rank)
         try:
             self._move(path, piece)
@@ -96,6 +99,8 @@ class Aside:
 
         The bytes behind ``repeated_from`` are not kept, because code that has run again has written them twice.
         """
+        if start < end:
+            self.before_change(path)
         with io.FileIO(path, "r+") as file:
             if start < (last := min(end, end if repeated_from is None else repeated_from)):
                 piece = self._new_piece(path, start=start)
@@ -111,6 +116,7 @@ class Aside:
     def overwrite(self, path: str, content: bytes) -> None:
         """Gives a file other content in place, so that open descriptors and mappings see it."""
         if os.path.exists(path):
+            self.before_change(path)
             self.keep(path, Path(path))
         fill(path, [content])
 

@@ -167,10 +167,8 @@ def remove(path: str) -> None:
 
 def delete(path: str) -> None:
     """Removes a run at the user's request, with the finished states that it has elsewhere. Raises an OSError."""
-    if not store_at(path):
-        with contextlib.suppress(FileNotFoundError), open(os.path.join(path, LOCK), "r+b") as file:
-            if not _is_unlocked(file.fileno(), 1, 0):
-                raise OSError(f"a running job saves its training in {path}: end that job first")
+    if is_in_use(path):
+        raise OSError(f"a running job saves its training in {path}: end that job first")
     # Such a run was kept in its working directory. Only a state that names the run in its own record is the run's.
     events, roots = _events_in(path, tolerates=True), {".": os.path.dirname(path)}
     for training in only(TrainingStarted, events):
@@ -184,6 +182,13 @@ def delete(path: str) -> None:
     remove(path)
     if finished.exists(path):
         raise OSError(f"{path} could not be deleted: check its permissions")
+
+
+def is_in_use(path: str) -> bool:
+    """Whether a running job has locked a run's directory. Object storage has no locks."""
+    with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
+        return not _is_unlocked(file.fileno(), 1, 0)
+    return False
 
 
 def remove_finished(path: str, states: list[str]) -> bool:

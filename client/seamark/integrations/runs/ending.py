@@ -31,11 +31,13 @@ class Ending:
     Attributes:
         is_kept: whether the finished run stays.
         final_directories: where the final states of custom loops go.
+        dead_ends: the numbers of the training loops from whose final states no other run can continue.
     """
 
     def __init__(self, *, is_kept: bool = False) -> None:
         self.is_kept, self._step, self._error = is_kept, 0, ""
         self.final_directories: list[str] = []
+        self.dead_ends: set[int] = set()
 
     def final_directory(self, run: str, number: int) -> str:
         """Returns the directory for the final state of the custom loop ``number`` of the run in ``run``."""
@@ -114,11 +116,13 @@ class Ending:
             final = f"{run}/final-{number + 1}"
             place = final if directory.saved_steps(final) else state
             step = max(directory.saved_steps(place), default=None)
-            if step is not None:
-                keep_only(place, step)
+            earlier = sorted(directory.saved_steps(state) - ({step} if place == state else set()))
+            to_continue = earlier[-1:] if number in self.dead_ends else []
             if place != state:
-                keep_only(state, None)
+                keep_only(state, to_continue)
                 report_found(state, None)
+            if step is not None:
+                keep_only(place, [step, *(to_continue if place == state else ())])
             report_found(place, step)
         if step is None or step < self._step or not self._step:
             kept = "no checkpoint" if step is None else f"the checkpoint of step {step}"

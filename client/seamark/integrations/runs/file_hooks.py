@@ -98,6 +98,7 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
             if not is_open and (kept := outputs.first_version(path)):
                 named.pop(path_name, None)
                 return load(kept, *arguments[1:], **named)
+            RUN.before_read(path)
             outputs.before_load(path)
         elif not is_open and _last_part(given) in outputs.own_names and outputs.is_own(path := path_of_script(given)):
             outputs.writers.before_step_reads(path)
@@ -190,6 +191,7 @@ def _may_concern_run(name: str) -> bool:
 
 
 def _before_read(path: str, given: Any) -> None:
+    RUN.before_read(path)
     if RUN.outputs.is_hidden(path):
         raise FileNotFoundError(errno.ENOENT, HIDDEN, given)
     if RUN.outputs.is_own(path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import itertools
 import os
 import re
 import zlib
@@ -16,6 +17,8 @@ from seamark._worker.notices import some
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".py")
 MOST_SOURCES, LARGEST_SOURCE = 500, 1 << 20
 USES_VARIABLE = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\(|env:)\s*["']?([A-Za-z]\w*)""")
+NAMES_CHECKPOINT = re.compile(rb"\.(pt|pth|ckpt|safetensors|pkl|npz|tar|bin)$|(?i:checkpoint|ckpt|step|epoch|iter).*\d")
+WORD, MOST_MENTIONS = re.compile(rb"[\w.=-]{1,100}"), 500
 IGNORED_VARIABLE = re.compile(
     r"^(SLURM|PBS|LSB|SEAMARK|TORCHELASTIC|MASTER|OMPI?|PMI|NCCL|CUDA)_|RANK|WORLD_SIZE|HOST|NODE|JOB|TMP|HOME|PWD"
     r"|PYTHON|KEY|TOKEN|SECRET|PASS",
@@ -32,12 +35,14 @@ class RunFingerprint(msgspec.Struct):
         built: by name, settings as text, and checksums, which begin with "#".
         sources: checksums of the arguments, and of the source and configuration files that the set-up has read.
         variables: short checksums of the environment variables that these files name.
+        mentions: the results of `mention_of` for the words in these files that may name a checkpoint.
     """
 
     built: dict[str, str] = {}
     sources: dict[str, int] = {}
     variables: dict[str, int] = {}
     ranks: int = 1
+    mentions: list[int] | None = None
 
 
 class RunVerdict(NamedTuple):
@@ -87,14 +92,20 @@ def differing(saved: Mapping[str, object], now: Mapping[str, object]) -> list[st
     return [name for name, value in now.items() if saved.get(name, value) != value]
 
 
+def mention_of(name: str) -> int:
+    """Returns the checksum that stands for a file name in ``RunFingerprint.mentions``."""
+    return zlib.crc32(os.fsencode(name))
+
+
 class Sources:
-    """Collects the ``sources`` and ``variables`` of a `RunFingerprint`.
+    """Collects the ``sources``, ``variables`` and ``mentions`` of a `RunFingerprint`.
 
     Create it before the script changes its environment.
     """
 
     def __init__(self) -> None:
         self.checksums: dict[str, int] = {}
+        self.mentions: set[int] = set()
         self._environ, self._named = dict(os.environ), set[str]()
 
     def add(self, name: str, content: bytes) -> None:
@@ -102,6 +113,8 @@ class Sources:
         if name not in self.checksums and len(self.checksums) < MOST_SOURCES:
             self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
             self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
+            words = filter(NAMES_CHECKPOINT.search, dict.fromkeys(WORD.findall(content)))
+            self.mentions.update(itertools.islice(map(zlib.crc32, words), MOST_MENTIONS - len(self.mentions)))
 
     def variables(self, like: RunFingerprint | None = None) -> dict[str, int]:
         """Returns checksums of the environment variables named in the recorded files, or in ``like`` if given."""

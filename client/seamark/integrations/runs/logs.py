@@ -19,9 +19,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs.aside import Aside
+from seamark.integrations.runs.aside import EVENTS, Aside
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.names import checksum
+from seamark.integrations.runs.parent_files import ParentFiles
 from seamark.integrations.runs.record import Marked, RunRecord
 
 MOST_FILES = 1_000
@@ -93,8 +94,12 @@ class Logs:
         note_write: records in the run record that the current stage writes a file.
     """
 
-    def __init__(self, record: RunRecord, journal: Journal, aside: Aside, note_write: Callable[[str], None]) -> None:
-        self._aside = aside
+    def __init__(
+        self, record: RunRecord, journal: Journal, aside: Aside, parent: ParentFiles, note_write: Callable[[str], None]
+    ) -> None:
+        self._aside, self._parent = aside, parent
+        self._of_parent: dict[str, int] = {}
+        """The sizes to which the parent's logs are cut if the script writes to them."""
         self._record, self._journal, self._note_write, self._tails = record, journal, note_write, Tails(record)
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
@@ -134,6 +139,7 @@ class Logs:
         if "a" in mode or (path in self._spared and ("b" not in mode or path.endswith(".csv"))):
             buffer = getattr(file, "buffer", file)
             self._follow_writes(path, getattr(buffer, "raw", buffer))
+        self._continue_parent(path)
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
@@ -141,6 +147,7 @@ class Logs:
         self._changed.add(path)
         self._note_write(path)
         self._mark(path, "events")
+        self._continue_parent(path)
 
     def note_writes(self) -> None:
         """Notes that the present stage writes the open files and the logs, without opening them."""
@@ -167,25 +174,49 @@ class Logs:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
 
-    def resume(self, saved: Mapping[str, int], snapshot_at: float) -> None:
+    def resume(self, saved: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False) -> None:
         """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
         sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                self._note_write(path)
                 # The saved sizes may lack a file that was opened and closed between two snapshots.
                 is_finished = path not in sizes and os.path.getmtime(path) <= snapshot_at
+                if self._parent.is_unchanged(path) or (is_of_parent and path in sizes):
+                    if path in sizes or (not is_finished and path in self._journal.marks["events"]):
+                        self._of_parent[path] = self._sizes[path] = sizes.get(path, 0)
+                    continue
+                self._note_write(path)
                 try:
                     doubled += [path] * (not is_finished and not self._cut_back(path, sizes.get(path)))
                 except OSError:
                     doubled += [path] * os.path.exists(path)
-                self._sizes[path] = os.path.getsize(path)
-                self._stop_appending(path)
-                self._note_header(path)
+                self._go_on(path)
+        for path in list(self._open) if self._of_parent else ():
+            self._continue_parent(path)
         self._spared.clear()
         if doubled:
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice")
+
+    def _go_on(self, path: str) -> None:
+        self._sizes[path] = os.path.getsize(path)
+        self._stop_appending(path)
+        self._note_header(path)
+
+    def _continue_parent(self, opened: str) -> None:
+        """Cuts the parent's log that the script has opened, or the parent's event files beside a new one."""
+        if not self._of_parent:
+            return
+        events = self._journal.marks["events"] if EVENTS in opened else set[str]()
+        beside = (path for path in events if os.path.dirname(path) == os.path.dirname(opened))
+        for path in self._of_parent.keys() & {opened, *beside}:
+            size = self._of_parent.pop(path)
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                if self._parent.has_own_log(path) and size < (end := os.path.getsize(path)):
+                    # The parent's whole file is kept, so the lines need no second copy.
+                    self._aside.cut(path, size, end, repeated_from=size)
+                self._go_on(path)
 
     def _note_header(self, path: str) -> None:
         """Remembers a table's header line, so that a second write of it can be dropped.

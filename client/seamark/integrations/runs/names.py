@@ -8,6 +8,7 @@ import time
 import zlib
 from collections.abc import Mapping, Sequence
 
+from seamark._base.environment import PARENT_STEP, RESUME_FROM, SKIP_STEPS
 from seamark._worker.launched import checksum_of
 
 DIRECTORY = "_seamark"
@@ -39,8 +40,10 @@ def task_of(environ: Mapping[str, str]) -> list[str]:
 
 
 def identity_of(command: Sequence[str], environ: Mapping[str, str]) -> str:
-    """The name of a run's directory. Without addresses and tasks, it is the name that release 0.4.0 has used."""
+    """The name of a run's directory. Without addresses, tasks and a parent, it is that of release 0.4.0."""
     words = ADDRESS.sub(r"\1", "\0".join(command)).split("\0")
+    if RESUME_FROM in environ:
+        words += [environ.get(name, "") for name in (RESUME_FROM, PARENT_STEP, SKIP_STEPS)]
     return f"{DIRECTORY}-{checksum_of([*words, *task_of(environ)]):08x}"
 
 

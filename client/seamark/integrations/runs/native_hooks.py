@@ -55,8 +55,10 @@ def _patch_parquet() -> None:
     original = (kind := sys.modules["pyarrow.parquet"].ParquetWriter).__init__
 
     def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
-        if RUN.outputs.stage.is_training and isinstance(where, str | os.PathLike) and (path := path_of_script(where)):
-            RUN.outputs.writers.rewrites.before_write(path)
+        if path := path_of_script(where):
+            RUN.outputs.parent_files.before_write(path)
+            if RUN.outputs.stage.is_training:
+                RUN.outputs.writers.rewrites.before_write(path)
         original(writer, where, *more, **named)
 
     patch(kind, "__init__", open_file)

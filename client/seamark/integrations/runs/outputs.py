@@ -21,6 +21,7 @@ from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import Aside, discard
 from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancestors
 from seamark.integrations.runs.logs import Logs
+from seamark.integrations.runs.parent_files import PARENT, ParentFiles
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
 from seamark.integrations.runs.writers.of_process import Writers
@@ -48,6 +49,7 @@ class Outputs:
     Args:
         earlier: the events of the earlier attempts.
         hides: whether to hide their outputs from the setup code. It is False if the script needs its own checkpoint.
+        parent_at: when the run has started from its parent, if it has one.
 
     Attributes:
         stage: the part of the script that is running.
@@ -57,11 +59,13 @@ class Outputs:
         own_checkpoints: the run's outputs that the rerun code has loaded as checkpoints.
     """
 
-    def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool) -> None:
+    def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool, parent_at: float = 0.0) -> None:
         self._record, self._hides, self.started_at = record, hides, time.time()
         self.journal = journal = Journal(earlier, record.absolute)
         self.aside = Aside(record)
-        self.logs = Logs(record, journal, self.aside, lambda path: self.add(path, "text", is_new=False))
+        self.parent_files = parent = ParentFiles(record, [each for each in earlier if each.job == PARENT], parent_at)
+        self.aside.before_change = parent.before_write
+        self.logs = Logs(record, journal, self.aside, parent, lambda path: self.add(path, "text", is_new=False))
         self.writers = Writers(record, earlier, journal, self.aside, self.logs.has)
         self.seals, self.first_reads = Seals(record), FirstReads(record)
         self.has_training = bool(only(TrainingStarted, earlier))
@@ -76,6 +80,7 @@ class Outputs:
         self.before_write: Callable[[str], object] = bool
         """Is told each path that the script is about to make or write."""
         self._hidden, self._made_again, self._written = set[str](), set[str](), dict[str, int]()
+        self._shown: set[str] = set()
         self._removed, self._noted = set[str](), set[object]()
         self._counts = Counter[object]((each.kind, each.stage.is_training) for each in journal.first.values())
         self._snapshot_at = self._later_weights_since = 0.0
@@ -111,8 +116,15 @@ class Outputs:
         """Makes all earlier outputs visible. Call it when the setup code reaches the training loop."""
         self._hide(set())
 
+    def show(self, paths: set[str]) -> None:
+        """Makes these outputs visible for good, because the user has named them."""
+        if not paths <= self._shown:
+            self._shown |= paths
+            self._hide(self._hidden)
+
     def _hide(self, paths: set[str]) -> None:
-        self._hidden, self.hidden_names = paths, set(map(os.path.basename, paths))
+        self._hidden = paths - self._shown
+        self.hidden_names = set(map(os.path.basename, self._hidden))
 
     def begin_later_weights(self, snapshot_at: float) -> None:
         """Marks the start of code that is rerun with later weights than it had the first time."""
@@ -156,7 +168,7 @@ class Outputs:
         self.writers.finish()
         self.aside.settle(is_end=True, of_all_ranks=is_last_rank)
 
-    def resume(self, saved: Metadata, step: int) -> None:
+    def resume(self, saved: Metadata, step: int, *, is_of_parent: bool = False) -> None:
         """Ends the replay, and takes the files back to the snapshot. Call it when the latest loop is restored."""
         sizes, snapshot_at = saved.get("logs", {}), saved.get("taken_at", 0.0)
         own = (path for path in self._existing if self.journal.first[path].rank == self._record.rank)
@@ -171,8 +183,8 @@ class Outputs:
         self.aside.step = step
         self.end_replay()
         self._remove_again(snapshot_at)
-        self.logs.resume(sizes, snapshot_at)
-        self.writers.resume(saved, snapshot_at)
+        self.logs.resume(sizes, snapshot_at, is_of_parent=is_of_parent)
+        self.writers.resume({} if is_of_parent else saved, snapshot_at)
         self._hide_later_files(snapshot_at or math.inf, is_trainer="levels" not in saved)
 
     def _hide_later_files(self, snapshot_at: float, *, is_trainer: bool) -> None:
@@ -332,6 +344,7 @@ class Outputs:
     def make_again(self, path: str) -> bool:
         """Unhides an output and its parents. Returns whether only an earlier attempt has created it so far."""
         self.before_write(path)
+        self.parent_files.before_write(path)
         first, is_known = self.journal.first.get(path), path in self._made_again
         for each in (path, *ancestors(path)) if self.journal.first else ():
             if each in self.journal.first:
@@ -413,6 +426,7 @@ class Outputs:
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script removes, renames or replaces ``path``."""
+        self.parent_files.before_removal(path)
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)
         self.writers.rewrites.before_leaving(path)

@@ -244,12 +244,17 @@ class RunRecord:
         """Appends an event. Any thread may call it."""
         event.at, event.job, event.restarts = round(time.time(), 3), self.job, self.restarts
         event.program, event.rank = self.program, self.rank
-        text = json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode()
-        with contextlib.suppress(OSError), self.locked():
-            (self.area.append if self.area else self._without_area.extend)(b"[%d,%s]\n" % (zlib.crc32(text), text))
+        self.append([event])
         # The set-up on another host may look for the path next.
         is_awaited = isinstance(event, Marked) and event.mark == "made again" and stored_records.has_peers()
         self.flush(syncs=isinstance(event, TrainingStarted) or is_awaited, uploads=uploads)
+
+    def append(self, events: list[Event]) -> None:
+        """Appends events as they are. The next `add` or `flush` writes them to the record's directories."""
+        texts = (json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode() for event in events)
+        lines = b"".join(b"[%d,%s]\n" % (zlib.crc32(text), text) for text in texts)
+        with contextlib.suppress(OSError), self.locked():
+            (self.area.append if self.area else self._without_area.extend)(lines)
 
     def wait_for_uploads(self) -> None:
         """Waits for pending uploads. Call it before removing the record, which a late upload would recreate."""

@@ -18,11 +18,15 @@ from seamark._base import urls
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
+    COPY_OUTPUTS,
     FROM_SCRATCH,
     LOOPS_DIRECTORY,
     PARENT_PROGRAM,
+    PARENT_STEP,
+    RESUME_FROM,
     RESUME_STEP,
     SAME_RUN,
+    switch_in,
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._objects.locations import any_store
@@ -31,22 +35,26 @@ from seamark._worker import launched, preemption, script_handlers
 from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
 from seamark.integrations.runs import directory, finished, names
+from seamark.integrations.runs.edits import NAMED, Edits
 from seamark.integrations.runs.ending import ENDED, Ending
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
+from seamark.integrations.runs.parent import DEAD_END, Parent, find_parent
+from seamark.integrations.runs.parent_files import PARENT
 from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.stored_records import has_peers
+from seamark.integrations.runs.travel.from_parent import restore_outputs_of
 from seamark.integrations.runs.travel.of_run import TRAVELS, Travel
 
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
+"""The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
 PLACE = "directory of the run"
 """The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
 KILLS = "kills with a leak"
 """The name of the note that has the fields of ``leaks.Kills``."""
-"""The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
 
 
 class ScriptRun:
@@ -64,6 +72,8 @@ class ScriptRun:
         travel: restores and sends the outputs; None in a process that is no rank.
         ending: stores what stays of the run when the script has ended.
         is_refused: whether the job was aborted before its script ran.
+        parent: the run from whose checkpoint this one has started, if any.
+        edits: compares the script and its configuration with those of earlier starts.
     """
 
     def __init__(self) -> None:
@@ -82,6 +92,10 @@ class ScriptRun:
         self._store: Any = None
         self.travel: Travel | None = None
         self.ending = Ending()
+        self.parent: Parent | None = None
+        self._from_parent: list[Event] | None = None
+        """The events from the parent's record, until this run's record has them."""
+        self.edits = Edits([], self.sources, self.outputs.journal)
 
     # --- the start -----------------------------------------------------------------------------------------
 
@@ -105,7 +119,8 @@ class ScriptRun:
         )
         if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
             # What the user has typed counts, because a shell script may give its ranks other arguments each time.
-            both = f"{names.identity_of(command, os.environ)} {names.DIRECTORY}-{launched.checksum_of(command):08x}"
+            both = names.identity_of(command, os.environ)
+            both += f" {names.DIRECTORY}-{launched.checksum_of(command):08x}" * (RESUME_FROM not in os.environ)
             os.environ[LOOPS_DIRECTORY] = os.path.join(urls.real(os.environ.get(CHECKPOINT_DIR, "")), both)
         parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
         self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
@@ -159,19 +174,52 @@ class ScriptRun:
             and any(name.endswith("-1") for name in any_store(found).listing().folders)
         ):
             raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
-        self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         self.travel = Travel(record, area, number) if number and os.environ.get(CHECKPOINT_DIR) else None
+        states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
         if self.travel and any(note.name == TRAVELS for note in only(Note, earlier)):
-            states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
             self.travel.restore(self.directory, [states[each] for each in sorted(states)], self._argv)
-        self._prepare_replay(earlier, is_in_memory=bool(in_memory))
+        inherited = self._inherit(events, number) if number else []
+        if self.parent and not in_memory and not any(map(directory.saved_at, states.values())):
+            self._restore_outputs_of(self.parent)
+        seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)
+        self.seed = next(seeds, os.environ.get(AUTO_RESUME, ""))
+        self._prepare_replay([*inherited, *earlier], is_in_memory=bool(in_memory))
         self.outputs.is_on = number > 0
         if self.travel:
             self.outputs.before_write = self._restore_directory
-        if self.saved and all(each.job != record.job for each in trainings):
+        if states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         self.outputs.before_script()
+
+    def _inherit(self, events: list[Event], number: int) -> list[Event]:
+        """Finds the parent of a run with ``--resume-from``. Returns the events that count as earlier attempts."""
+        self.parent, self._from_parent = Parent.noted_in(events), None
+        if self.parent is None and (location := os.environ.get(RESUME_FROM)):
+            step = int(os.environ[PARENT_STEP]) if PARENT_STEP in os.environ else None
+            parent, from_parent = find_parent(location, step, self.identity, self.record.program)
+            if launched.is_below_launcher() and parent.set_number != number:
+                return []
+            if not launched.own_rank() and directory.is_in_use(parent.run):
+                raise RestartAbort(f"--resume-from: a job is still training the run in {parent.run}: stop it first")
+            self.parent, self._from_parent = parent, from_parent
+        run = self.record.portable(self.directory)
+        return [*self.parent.trainings(run), *(self._from_parent or ())] if self.parent else []
+
+    def _restore_outputs_of(self, parent: Parent) -> None:
+        if switch_in(os.environ, COPY_OUTPUTS) is not False:
+            try:
+                with self.record.locked():
+                    restore_outputs_of(parent.run, self.record.roots["."])
+            except OSError as error:
+                raise RestartAbort(f"the files of the parent can't be restored: {error}") from None
+
+    def record_parent(self) -> None:
+        """Adds the parent to the record, so that a later job needs none of its files but the checkpoint."""
+        if self._from_parent is not None:
+            self.record.append(self._from_parent)
+            self.note(PARENT, msgspec.to_builtins(self.parent))
+            self._from_parent = None
 
     def _restore_directory(self, path: str) -> None:
         assert self.travel is not None
@@ -215,7 +263,7 @@ class ScriptRun:
         self.notes = {note.name: note.value for note in only(Note, earlier)}
         # A new host gets the snapshots of the others.
         is_in_memory |= has_peers() and any(each.job == record.job for each in trainings)
-        self.has_state = hides = is_in_memory or not trainings
+        self.has_state = hides = is_in_memory or not trainings or self.parent is not None
         if not hides:
             saved_at = max(directory.saved_at(record.absolute(each.directory)) for each in self.saved)
             own = (
@@ -230,7 +278,11 @@ class ScriptRun:
         if self.notes.get(UNPROTECTED):
             # Only the script's own checkpoints have the progress.
             earlier, hides = earlier if trainings else [], False
-        self.outputs, self.is_repeated = Outputs(record, earlier, hides=hides), bool(earlier)
+        self.outputs = Outputs(record, earlier, hides=hides, parent_at=self.parent.at if self.parent else 0.0)
+        self.is_repeated = bool(earlier)
+        known = [each.fingerprint for each in (*(self.parent.loops if self.parent else ()), *trainings)]
+        self.edits = Edits([*filter(None, known)], self.sources, self.outputs.journal)
+        self.outputs.show(set(map(record.absolute, self.notes.get(NAMED, ()))))
 
     def follow_fork(self) -> None:
         """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
@@ -241,6 +293,13 @@ class ScriptRun:
         if launched.TEMPORARY_SCRIPT.fullmatch(os.path.basename(path)):
             return
         self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
+        if self.outputs.is_replaying:
+            self.outputs.show(self.edits.after_source())
+
+    def before_read(self, path: str) -> None:
+        """Notes that setup code is about to open ``path``, which is not hidden if an edit names it."""
+        if self.outputs.is_replaying and not self.outputs.stage:
+            self.outputs.show(self.edits.before_open(path))
 
     def offer(self, store: Any, ranks: int) -> None:
         """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
@@ -294,6 +353,11 @@ class ScriptRun:
     def cancel_at_exit(self, cancel_save: Callable[[], None]) -> None:
         """Has the background write of the latest training loop cancelled before the finished run is removed."""
         self._cancel_save = cancel_save
+
+    def note_dead_end(self, step: int) -> None:
+        """Records that no other run can continue from the final state of the latest training loop, of ``step``."""
+        self.ending.dead_ends.add(number := self.trainings[-1].number)
+        self.note(f"{DEAD_END} {number}", step)
 
     def end_training(self) -> None:
         """Switches to the setup after a training loop. Call it however the loop exits."""

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from seamark._base import urls
-from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, SAME_RUN, TRAINER_DIR
+from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, RESUME_FROM, SAME_RUN, TRAINER_DIR
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._resume.lifecycle import LoopRecord
@@ -21,10 +21,11 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs import directory, finished, loggers, names
+from seamark.integrations.runs import directory, finished, loggers, names, user_changes
 from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark.integrations.runs.leaks import escape_leak
 from seamark.integrations.runs.outputs import RESUMED
+from seamark.integrations.runs.parent import state_directory
 from seamark.integrations.runs.record import DamagedRecord, Note, RunRecord, Stage, TrainingStarted, only, read_events
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
 from seamark.integrations.runs.travel.dispatch import dispatch_outputs
@@ -73,7 +74,10 @@ class RecordedTraining(LoopRecord):
         directory: where the state is saved. Rank 0's value is used.
         was_there: whether an earlier attempt created ``directory``.
         notes: the values that `note` recorded in earlier attempts.
+        is_edited: after `accept`, whether the script or its settings may differ from those that saved the state.
     """
+
+    is_edited = False
 
     def __init__(
         self,
@@ -95,13 +99,16 @@ class RecordedTraining(LoopRecord):
         if own_rank() == 0:
             if RUN.pid and not record.places:
                 of_run = directory.create(of_run, record.job)
-            state = (
-                f"{of_run}/loop-{number + 1}" if loop[0] else self._of_trainer(of_run, number, output, name, is_first)
-            )
+            # A trainer's output directory may have the state of the run's parent.
+            is_inside = loop[0] or RUN.parent
+            state = state_directory(of_run, number, loop)
+            state = state if is_inside else self._of_trainer(of_run, number, output, name, is_first)
             # Lightning's state may be in the run's own directory.
             was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
-        told = gather((record.host, of_run, state, was_there))
-        hosts, (_, of_run, self.directory, self.was_there) = [host for host, *_ in told], told[0]
+        parents = [(each.directory, each.step) for each in RUN.parent.loops] if RUN.parent else []
+        parent = next(iter(parents[number:]), ("", 0)) if RUN.pid else None
+        told = gather((record.host, of_run, state, was_there, parent))
+        hosts, (_, of_run, self.directory, self.was_there, self.parent) = [host for host, *_ in told], told[0]
         self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
         place, output = (path and record.portable(urls.real(path)) for path in (self.directory, output))
         self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
@@ -154,7 +161,7 @@ class RecordedTraining(LoopRecord):
     def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
         RUN.cancel_at_exit(run.save_canceller)
-        built = dict(built)
+        built, self._first_settings, self._is_of_parent = dict(built), state.state.settings.first, run.is_of_parent
         if has_state and self._event.loop[0] and self._saved is None:
             raise DamagedRecord(RUN.directory, f"it does not name the loop that has saved {self.directory}")
         if has_state and RUN.outputs.own_checkpoints:
@@ -162,19 +169,33 @@ class RecordedTraining(LoopRecord):
             state.state.settings.first = {}
         if not has_state and RUN.pid:
             self._restart_for_own_checkpoint()
-        now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
+        sources = RUN.sources
+        now = RunFingerprint(
+            built, dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
+        )
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
-        verdict: RunVerdict = gather(judge(saved, now) if saved else RunVerdict(False, ""))[0]
+        self._fingerprints = (
+            RUN.parent.loops[self._event.number].fingerprint if RUN.parent and self._is_of_parent else saved,
+            now,
+        )
+        verdict, is_edited = gather((judge(saved, now) if saved else RunVerdict(False, ""), RUN.edits.has_any))[0]
+        self.is_edited = is_edited or self._is_of_parent
+        if state.variables:
+            state.variables.keeps_constants = self.is_edited
         if verdict.is_other_run and not os.environ.get(SAME_RUN):
-            RUN.outputs.undo()
-            RUN.remove_links(RUN.outputs.links)
             raise RestartAbort(
                 f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
                 f"state is kept. To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start "
-                "again, use --from-scratch, which deletes that state, or another --checkpoint-dir"
+                "again, use --from-scratch, which deletes that state, or another --checkpoint-dir. To start a new run "
+                f"from that state{user_changes.resume_from(self._run_of_state)}"
             )
+        if RUN.pid and has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
+            user_changes.check_own_checkpoints(self.directory, run.step, Stage.training(self._event.number))
         if own_rank() == 0 and verdict.text:
             tell_user("the run resumes, although these differ: " * verdict.is_other_run + verdict.text)
+        if own_rank() == 0 and RUN.pid and self.is_last_saved:
+            RUN.record_parent()
+            user_changes.name_skipped_steps(run.step)
         if self._leads_host:
             now.built = (saved.built if saved and not verdict.text else {}) | built
             self._event.fingerprint = now if own_rank() == 0 else None
@@ -184,6 +205,23 @@ class RecordedTraining(LoopRecord):
         self._let_outputs_travel(run)
         if not has_state:
             self.resume(None, 0)
+
+    @property
+    def _run_of_state(self) -> str:
+        """The directory that ``--resume-from`` needs for this loop's state. A trainer's may be another command's."""
+        return RUN.directory if self._saved or self._event.loop[0] else self.directory
+
+    @property
+    def how_to_change(self) -> str:
+        """The sentence that says how to continue this loop's state with other settings."""
+        if not RUN.pid:
+            return super().how_to_change
+        return f"To continue with the new ones, stop this job, and then{user_changes.resume_from(self._run_of_state)}"
+
+    def refuse(self) -> None:
+        """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
+        RUN.outputs.undo()
+        RUN.remove_links(RUN.outputs.links)
 
     def _let_outputs_travel(self, run: TrainingRun) -> None:
         if travel := RUN.travel:
@@ -222,9 +260,20 @@ class RecordedTraining(LoopRecord):
         if RUN.pid and self.is_last_saved:
             escape_leak(saved.get("variables", {}).get("growing", ()), reached, leads_host=self._leads_host)
 
+    def after_restore(self, state: TrackedState, saved: Metadata, step: int) -> None:
+        """Applies the user's changes to the state of a parent, and names those to any other."""
+        before, now = self._fingerprints
+        if self._is_of_parent and self.is_last_saved:
+            user_changes.apply_changes(state, saved, before, now)
+            state.state.settings.first = self._first_settings
+        else:
+            user_changes.name_kept_constants(state)
+        if before:
+            user_changes.name_unfit_schedule(state, saved, step, before, now)
+
     def name_earlier_run(self) -> None:
         """Tells the user how to discard the state that an earlier job has left."""
-        if own_rank() == 0:
+        if own_rank() == 0 and not self._is_of_parent:
             place = RUN.directory if self._event.loop[0] else self.directory
             cure = f"remove {place} or use --from-scratch" if RUN.pid else f"remove {place}"
             tell_user(f"an earlier run has left that state: to start again, {cure}")
@@ -247,14 +296,17 @@ class RecordedTraining(LoopRecord):
             RUN.outputs.repeat_steps()
             return
         if saved is not None:
-            if RUN.travel:
+            if RUN.travel and not self._is_of_parent:
                 RUN.travel.resume((self._event.number, step), saved, RUN.outputs)
-            RUN.outputs.resume(saved, step)
+            RUN.outputs.resume(saved, step, is_of_parent=self._is_of_parent)
         else:
             RUN.outputs.start_over()
         if self._leads_host:
             self.note(RESUMED, step)
         if saved is None and self._event.number == own_rank() == 0:
+            if RESUME_FROM in os.environ:
+                tell_user("--resume-from names another of this command's trainings, so this one begins at step 0")
+                return
             with contextlib.suppress(OSError):
                 _name_finished(f"{os.path.dirname(RUN.directory)}/{RUN.identity}")
                 _name_unused(directory.unused_states(RUN.directory, self._record))
@@ -306,13 +358,15 @@ def _name_finished(name: str) -> None:
     if not RUN.saved and (earlier := finished.latest(name)):
         tell_user(
             f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
-            "one: --skip-if-finished would exit instead"
+            "one: --skip-if-finished would exit instead. To train the finished run further, stop this job, and then"
+            + user_changes.resume_from(earlier)
         )
 
 
 def _name_unused(directories: Iterable[str]) -> None:
-    if found := sorted(map(urls.relative, directories)):
+    if found := [*map(urls.relative, sorted(directories, key=directory.saved_at, reverse=True))]:
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
-            "arguments or as another task. To resume that run, use its original command"
+            "arguments or as another task. To resume that run, use its original command. To continue it with this "
+            f"job's arguments, stop this job, and then{user_changes.resume_from(found[0])}"
         )

@@ -25,7 +25,6 @@ from seamark._base.environment import (
     JOB_SECRET,
     LEAVE_SLOW_HOSTS,
     REQUIRE_RESUME,
-    RESUME_STEP,
     SEPARATE_STDERR,
     STOP_IF_DIFFERENT,
     VERIFY_SEED,
@@ -35,6 +34,7 @@ from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, R
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
+from seamarkd.cli.run.changes import change_variables
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
 from seamarkd.cli.run.kept_files import finished_run, keep_variables, output_variables
@@ -101,7 +101,9 @@ def run(
     excluded_outputs: tuple[str, ...],
     keep_finished: bool | None,
     skip_if_finished: bool,
+    resume_from: str | None,
     resume_step: int | None,
+    skip_steps: tuple[str, ...],
     log_dir: Path | None,
     env: tuple[str, ...],
     master_port: int | None,
@@ -129,6 +131,11 @@ def run(
       seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
       seamark run --standalone --nproc-per-node 4 --auto-resume --drill train.py      see at once that it resumes
       seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
+
+    \b
+    To change a run and continue it (docs/train/changes.md):
+      seamark run --standalone --auto-resume --resume-from runs/a train.py --epochs 6
+      seamark run --standalone --auto-resume --resume-from runs/a --resume-step 1200 --skip-steps 1250:1260 train.py
 
     \b
     In front of a command that starts its own ranks (docs/start/launchers.md):
@@ -250,10 +257,7 @@ def run(
         raise click.UsageError("--from-scratch concerns the state of --auto-resume: add that option, or leave this out")
     if from_scratch and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         variables[FROM_SCRATCH] = "1"
-    if resume_step and from_scratch:
-        raise click.UsageError("--resume-step and --from-scratch contradict each other: remove one of them")
-    if resume_step:
-        variables[RESUME_STEP] = str(resume_step)
+    variables |= change_variables(variables, resume_from, resume_step, skip_steps, from_scratch=from_scratch)
     own_files = [home.parent, *filter(None, [log_dir])]
     variables |= output_variables(
         variables, checkpoint_dir, copy_outputs, included_outputs, excluded_outputs, own_files

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import secrets
 import shlex
 import signal
@@ -20,7 +22,7 @@ from rich.console import Console
 from rich.text import Text
 
 from seamark._base.environment import TRAINER_DIR, save_timeout
-from seamark._base.shortening import listed, without_whole_list
+from seamark._base.shortening import RUN_WITH, listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._objects import outages
 from seamark.protocol.codec import ProtocolError
@@ -51,7 +53,7 @@ from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE, RUN_WITH
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
@@ -70,6 +72,7 @@ ANSWER_TIMEOUT = 10.0
 LAST_REQUEST_TIMEOUT = 2.0
 SUBMIT_TIMEOUT = 60.0
 """The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
+REFUSED_AGAIN = f"--resume-(step|from)|{RUN_WITH}"
 LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
@@ -399,12 +402,22 @@ class Follower:
             self._notice = status.notice
             if status.notice and status.notice not in status.notes:
                 self._print(f"note: {status.notice}")
+                self._print_suggestion(status.notice)
         for note in notes_of(status):
             if note not in self._notes:
                 self._notes.add(note)
                 self._print(f"note: {without_whole_list(note)}")
+                self._print_suggestion(without_whole_list(note))
         if warning := self._restart_warning.take(status):
             self._print(styled((warning, "yellow")))
+
+    def _print_suggestion(self, text: str) -> None:
+        """Prints this command with the options that ``text`` suggests, if any."""
+        if self._continue_hint and RUN_WITH in text:
+            with contextlib.suppress(ValueError):  # a long text is cut off
+                options = shlex.split(text.rpartition(RUN_WITH)[2])
+                whole = command_line(with_options(sys.argv, self._script_words, options))
+                self._print(whole and f"  {whole}")
 
     def _print(self, text: str | Text) -> None:
         if text:
@@ -458,18 +471,17 @@ class Follower:
         if status.incidents:
             self._print(f"the cause and the cost of each restart: seamark why {status.job}")
         self._print(result if has_failed else "")
+        self._print_suggestion(status.result)
         if status.unsaved not in self._notes and status.unsaved not in status.saved:
             self._print(status.unsaved)
         # With an option that has stopped the job, the same command would stop again.
         left_out = ["--from-scratch", *([STOP_OPTION] if f"{STOP_OPTION} has stopped" in status.result else [])]
         command = command_line([word for word in sys.argv if word not in left_out]) if self._continue_hint else ""
         for text in saved_lines(status, command, terminated=self._signals.terminated):
-            if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
+            if text.startswith(GOES_ON) and status.state == "ABORTED" and re.search(REFUSED_AGAIN, status.result):
                 continue  # The same command would be refused again.
             self._print(text if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT else "")
-            if self._continue_hint and (options := text.partition(RUN_WITH)[2]):
-                whole = command_line(with_options(sys.argv, self._script_words, shlex.split(options)))
-                self._print(whole and f"  {whole}")
+            self._print_suggestion(text)
             if text.startswith(GOES_ON):
                 if STOP_OPTION in left_out:
                     self._print(f"leave out {STOP_OPTION}, which would stop the job again")

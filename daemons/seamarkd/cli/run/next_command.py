@@ -32,17 +32,25 @@ def with_options(argv: Sequence[str], script_words: int, options: Sequence[str])
     The last ``script_words`` are the script and its arguments, which stay as they are.
     """
     start, end = argv.index("run") + 1, len(argv) - script_words
+    words, replaced = argv[start:end], {"--resume-from"}.intersection(options)
     is_leaving_out = any(option.startswith(f"{LEAVE_OUT}=") for option in options)
-    return [*argv[:start], *options, *_kept(argv[start:end], is_leaving_out=is_leaving_out), *argv[end:]]
+    # Beside --resume-from, the step is a part of the run's identity.
+    has_parent = not replaced and any(_name_of(word) == "--resume-from" for word in words)
+    replaced |= set() if has_parent else {"--resume-step"}
+    return [*argv[:start], *options, *_kept(words, replaced, is_leaving_out=is_leaving_out), *argv[end:]]
 
 
-def _kept(words: Sequence[str], *, is_leaving_out: bool) -> Iterator[str]:
+def _name_of(word: str) -> str:
+    return word.partition("=")[0].replace("_", "-")
+
+
+def _kept(words: Sequence[str], replaced: set[str], *, is_leaving_out: bool) -> Iterator[str]:
     rest = list(words)
     while rest:
         word = rest.pop(0)
-        name, equals, value = word.partition("=")
-        name, value = name.replace("_", "-"), value if equals else "".join(rest[:1])
-        if name == "--resume-step" or (name == "--env" and is_leaving_out and value.startswith(f"{LEAVE_OUT}=")):
+        _, equals, value = word.partition("=")
+        name, value = _name_of(word), value if equals else "".join(rest[:1])
+        if name in replaced or (name == "--env" and is_leaving_out and value.startswith(f"{LEAVE_OUT}=")):
             rest = rest if equals else rest[1:]
         elif name not in ONCE:
             yield word

@@ -189,11 +189,26 @@ _OPTIONS = (
         "may start the command again.",
     ),
     click.option(
+        "--resume-from",
+        type=PathOrBucket(),
+        help="With --auto-resume: start a new run from the latest checkpoint of the stopped or finished run in this "
+        "place. What you have changed applies, such as the number of epochs or the learning rate "
+        "(docs/train/changes.md). The same command again continues the new run.",
+    ),
+    click.option(
         "--resume-step",
         type=click.IntRange(min=1),
         metavar="N",
         help="Go back to the checkpoint of this step, as after a loss spike, and delete the later ones. That happens "
-        "once, also if the command runs again. seamark checkpoints list shows the steps.",
+        "once, also if the command runs again. With --resume-from, it chooses that run's checkpoint, and deletes "
+        "nothing. seamark checkpoints list shows the steps.",
+    ),
+    click.option(
+        "--skip-steps",
+        multiple=True,
+        metavar="A:B",
+        help="With --auto-resume: leave out the updates of the steps from A to before B. Steps count from 0, so step "
+        "A is the first after the checkpoint of step A. Can be repeated.",
     ),
     click.option(
         "--log-dir",

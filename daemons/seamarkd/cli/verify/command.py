@@ -30,7 +30,7 @@ from seamarkd.views.text import printable
 
 REPLACED = (
     "script", "arguments", "checkpoint_dir", "resume_step", "copies", "copy_outputs", "included_outputs",
-    "excluded_outputs", "keep_finished", "skip_if_finished",
+    "excluded_outputs", "keep_finished", "skip_if_finished", "resume_from",
 )  # fmt: skip
 """Parameters of ``seamark run`` that are not passed on. Others are overridden by the options of each run."""
 PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path(exists=True)}

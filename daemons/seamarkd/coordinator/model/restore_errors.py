@@ -15,8 +15,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.environment import LEAVE_OUT
+from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import Cause, ErrorReport
-from seamarkd.common.last_lines import GOES_ON, RUN_WITH
+from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.script_errors import comes_again
 
 KEPT = 16

@@ -77,6 +77,7 @@ class Writers:
 
     def before_update(self, path: str, access: Access, *, empties: bool) -> None:
         """Notes that the script opens a file which it may change in place, or keep open."""
+        self._aside.before_change(path)
         self.streams.before_open(path, empties=empties)
         if empties:
             self.note_emptied(path)

@@ -1,0 +1,93 @@
+"""Keeps a copy of each output of a run's parent before the new run changes or removes it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+
+from seamark._base.environment import LOOPS_DIRECTORY
+from seamark._base.exceptions import RestartAbort
+from seamark._worker.notices import abort_job, tell_user
+from seamark.integrations.runs.journal import Journal, ancestors
+from seamark.integrations.runs.names import DIRECTORY, checksum
+from seamark.integrations.runs.record import Event, RunRecord
+
+PARENT = "parent"
+"""The name of the `Note` with a run's ``Parent``, and the ``job`` of the events that the run has from its parent."""
+
+
+class ParentFiles:
+    """The outputs of the parent, as of the Unix time ``at``. ``events`` are those from the parent's record.
+
+    Without events, as in a run that has no parent, it does nothing.
+    """
+
+    def __init__(self, record: RunRecord, events: list[Event], at: float) -> None:
+        self._record, self._at, self._journal = record, at, Journal(events, record.absolute)
+        self._directory = record.absolute(f"./{DIRECTORY}.parent-{checksum(os.environ.get(LOOPS_DIRECTORY)):08x}")
+
+    def is_unchanged(self, path: str) -> bool:
+        """Whether ``path`` is a file of the parent that the new run has not written to."""
+        if not self._journal.first:
+            return False
+        with contextlib.suppress(OSError):
+            status = os.lstat(path)
+            is_old = stat.S_ISREG(status.st_mode) and status.st_mtime <= self._at
+            return is_old and self._is_output(path) and not os.path.lexists(self._copy_of(path))
+        return False
+
+    def has_own_log(self, path: str) -> bool:
+        """Whether the parent has created or emptied a file, so that no other job has lines in it."""
+        first = self._journal.first.get(path)
+        return first is not None and (first.is_new or path in self._journal.marks["log"])
+
+    def before_write(self, path: str) -> None:
+        """Copies ``path`` if it is still the parent's. Raises RestartAbort if that fails."""
+        self._keep(path, may_link=False)
+
+    def before_removal(self, path: str) -> None:
+        """Like `before_write`, for a file or a directory that is about to lose its name."""
+        inside = os.walk(path) if self._journal.first and not os.path.islink(path) else ()
+        for each in (path, *(os.path.join(folder, name) for folder, _, files in inside for name in files)):
+            self._keep(each, may_link=True)
+
+    def _is_output(self, path: str) -> bool:
+        """Whether the parent has written a file in or after its training, or as a note. Downloads don't count."""
+        journal = self._journal
+        if path in journal.first:
+            return journal.is_changed_after(path, 0) or journal.is_note(path)
+        made = (each for each in ancestors(path) if each in journal.first)
+        return any(journal.is_changed_after(each, 0) for each in made)
+
+    def _copy_of(self, path: str) -> str:
+        return os.path.join(self._directory, self._record.portable(path).lstrip("$").removeprefix("./").lstrip("/"))
+
+    def _keep(self, path: str, *, may_link: bool) -> None:
+        if not self.is_unchanged(path):
+            return
+        copy = self._copy_of(path)
+        unfinished = f"{copy}.{os.urandom(4).hex()}"
+        try:
+            os.makedirs(os.path.dirname(copy), exist_ok=True)
+            with contextlib.suppress(OSError):
+                if may_link:
+                    os.link(path, unfinished)
+            if not os.path.lexists(unfinished):
+                shutil.copy2(path, unfinished)
+            # Another rank may have been quicker, and may have changed the file since.
+            if not os.path.lexists(copy):
+                os.rename(unfinished, copy)
+        except OSError as error:
+            if not os.path.lexists(copy):
+                reason = f"the parent's {path} can't be copied before this run changes it ({error}). Make room for it, "
+                abort_job(reason := f"{reason}or give the script another output directory")
+                raise RestartAbort(reason) from None
+        finally:
+            with contextlib.suppress(OSError):
+                os.unlink(unfinished)
+        tell_user(
+            "this run writes where its parent has written. Each file of the parent that it changes or removes is "
+            f"first copied to {os.path.relpath(self._directory)}"
+        )
