@@ -71,7 +71,8 @@ def _content(path: Path) -> object:
 
 
 def is_named(path: str, notes: Iterable[str]) -> bool:
-    """Whether a note has this path, or that of one of TensorBoard's files in it."""
+    """Whether a note has this path, that of one of TensorBoard's files in it, or that of a rotated copy's log."""
+    path = re.sub(r"(\.log)\.\d+$", r"\1", path)
     pattern = rf"(?<![\w.-]){re.escape(path)}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
     return any(re.search(pattern, DATES.sub("TIME", note)) for note in notes)
 

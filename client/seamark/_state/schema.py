@@ -137,6 +137,8 @@ class Metadata(TypedDict, total=False):
     """The sizes of the text files that the script is writing."""
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
+    later_files: list[str]
+    """The files of an earlier attempt's later steps, which were still hidden from the script."""
     streams: list[str]
     """The open files that a resume can't continue (``integrations/runs/writers/streams.py``)."""
     updated_files: dict[str, bytes | None]

@@ -55,6 +55,8 @@ class Journal:
             known.is_new |= event.is_new and event.stage == known.stage
             for each in (path, *ancestors(path)):
                 self._last_stages[each] = max(event.stage, self._last_stages.get(each, 0))
+        # What training writes is an output, also if the code between two loops reads it.
+        self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.stage.is_training}
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
         self._last_writes = {
             absolute(each.path) for each in last if each.stage.is_training and each.kind != "checkpoint"
@@ -86,14 +88,15 @@ class Journal:
         beside = (path for path in new if os.path.dirname(path) in outputs or self.is_log(path))
         return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
 
-    def made_after(self, moment: float, rank: int) -> set[str]:
+    def made_after(self, moment: float, rank: int, *, with_markers: bool = False) -> set[str]:
         """The outputs that a rank has created after a moment, except logs and what may be a marker of its failure.
 
-        A file that a rename has created may have older content, as a rotated log does.
+        A file that a rename has created may have older content, as a rotated log does. ``with_markers`` adds the
+        possible markers whose names differ from those of other files only in a number.
         """
         own = {path: each for path, each in self.first.items() if each.is_new and each.rank == rank}
         series = {path: (each.job, each.restarts, pattern_of(each.path)) for path, each in own.items()}
-        counts = Counter(series.values())
+        counts, patterns = Counter(series.values()), Counter(pattern for *_, pattern in series.values())
 
         def may_be_marker(path: str) -> bool:
             # An attempt fails only once, so a series of files with content has no markers.
@@ -101,9 +104,12 @@ class Journal:
                 return _is_tiny(path, 0)
             return _is_tiny(path) or (own[path].kind == "text" and path in self._last_writes)
 
+        def is_wanted(path: str) -> bool:
+            return with_markers and patterns[series[path][2]] > 1
+
         # The record has times in milliseconds.
         later = (path for path, each in own.items() if each.at > moment + 0.001 and not each.is_renamed)
-        return {path for path in later if not self.is_log(path) and not may_be_marker(path)}
+        return {path for path in later if not self.is_log(path) and (is_wanted(path) or not may_be_marker(path))}
 
     def is_note(self, path: str) -> bool:
         """Whether a path is a small text file that the script only wrote, or a directory with a few such files."""

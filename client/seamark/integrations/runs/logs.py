@@ -196,7 +196,8 @@ class Logs:
             self._continue_parent(path)
         self._spared.clear()
         if doubled:
-            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice")
+            rotated = ", as may the copies that rotation makes" * any(os.path.exists(f"{path}.1") for path in doubled)
+            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
 
     def _go_on(self, path: str) -> None:
         self._sizes[path] = os.path.getsize(path)

@@ -10,7 +10,7 @@ import tempfile
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -122,8 +122,8 @@ class Outputs:
             self._shown |= paths
             self._hide(self._hidden)
 
-    def _hide(self, paths: set[str]) -> None:
-        self._hidden = paths - self._shown
+    def _hide(self, paths: set[str], markers: Collection[str] = ()) -> None:
+        self._hidden, self._markers = paths - self._shown, markers
         self.hidden_names = set(map(os.path.basename, self._hidden))
 
     def begin_later_weights(self, snapshot_at: float) -> None:
@@ -155,7 +155,10 @@ class Outputs:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
         sizes = self.logs.sizes()
         self.seals.renew()
-        return {**self.writers.at_snapshot(), "logs": sizes}
+        saved: Metadata = {**self.writers.at_snapshot(), "logs": sizes}
+        if later := self._hidden.difference(self._markers):
+            saved["later_files"] = sorted(map(self._record.portable, later))
+        return saved
 
     def undo(self) -> None:
         """Takes back what this attempt's setup code has done to the files, which belong to another run."""
@@ -185,16 +188,22 @@ class Outputs:
         self._remove_again(snapshot_at)
         self.logs.resume(sizes, snapshot_at, is_of_parent=is_of_parent)
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
-        self._hide_later_files(snapshot_at or math.inf, is_trainer="levels" not in saved)
+        self._hide_later_files(saved, snapshot_at or math.inf)
 
-    def _hide_later_files(self, snapshot_at: float, *, is_trainer: bool) -> None:
-        """Hides the files of the steps that are repeated now, until these write them again."""
-        later, first = self.journal.made_after(snapshot_at, self._record.rank), self.journal.first
-        if is_trainer:
+    def _hide_later_files(self, saved: Metadata, snapshot_at: float) -> None:
+        """Hides the files of the steps that are repeated now, until these write them again.
+
+        A possible marker of the failure is only left out of listings, because scripts look for it by name.
+        """
+        journal, rank = self.journal, self._record.rank
+        later, first = journal.made_after(snapshot_at, rank, with_markers=True), journal.first
+        markers = later - journal.made_after(snapshot_at, rank)
+        if "levels" not in saved:
             # A trainer decides by itself which of its checkpoints and tables it writes again.
             plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
             later = {path for path in plain if later.isdisjoint(ancestors(path))}
-        self._hide(later - self._made_again - set(self.writers.threads.earlier))
+        later |= first.keys() & map(self._record.absolute, saved.get("later_files", ()))
+        self._hide(later - self._made_again - set(self.writers.threads.earlier), markers)
 
     def _remove_again(self, snapshot_at: float) -> None:
         """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.
@@ -244,6 +253,8 @@ class Outputs:
 
     def is_hidden(self, path: str) -> bool:
         """Whether ``path`` is an earlier output that no process's setup code has recreated yet."""
+        if path in self._markers:
+            return False
         if path in self._hidden:
             self._follow_others([path])
             self._concealed |= self._hidden & {path}

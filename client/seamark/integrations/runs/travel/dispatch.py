@@ -49,7 +49,9 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     earlier = {each for other, identities in told if hosts.index(other) < order.host for each in identities}
     order.elsewhere = [path for path, identity in own.items() if identity in earlier]
     sender = Dispatch(travel, leads=own_rank() == travel.local_ranks[0])
-    run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
+    # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
+    if run.may_go_back:
+        run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
     if own_rank() == 0 and len(states) == 1:
         places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
         tell_user(
