@@ -37,13 +37,15 @@ IN_BUCKET = "auto-resume-bucket"
 """The kind whose checkpoint directory is a folder in a bucket, which is named after the working directory."""
 
 
-def training(home: Path, kind: str, *variables: str) -> AbstractContextManager[Standalone]:
+def training(home: Path, kind: str, *variables: str, has_parent: bool = False) -> AbstractContextManager[Standalone]:
     """The script of this kind, with ``home`` as its working directory."""
     options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
     if kind == "auto-resume-loop":
         options += ("--checkpoint-dir", str(home / kind))
     elif kind == IN_BUCKET:
         options += ("--checkpoint-dir", f"s3://bucket/{home.name}")
+    if has_parent:
+        options += ("--resume-from", f"s3://bucket/{home.name}" if kind == IN_BUCKET else str(home / kind))
     script = RELEASED / FIRST_RELEASE[kind] / "train.py"
     prefix = ("env", "--chdir", str(home), *variables)
     home.mkdir(parents=True, exist_ok=True)
@@ -63,7 +65,7 @@ def weights(home: Path) -> list[float]:
     return json.loads((home / "weights.json").read_text())
 
 
-def check_stored_training(home: Path, version: str, kind: str) -> None:
+def check_stored_training(home: Path, version: str, kind: str, *, as_parent: bool = False) -> None:
     """The stored training resumes at its step, and ends with the weights of an undisturbed one."""
     stored = RELEASED / version / "stored"
     expected = json.loads((stored / f"{kind}.json").read_text())
@@ -72,8 +74,9 @@ def check_stored_training(home: Path, version: str, kind: str) -> None:
             upload(stored / kind, home.name)
         else:
             shutil.copytree(stored / kind, home / kind)
-        with training(home, kind) as run:
+        with training(home, kind, has_parent=as_parent) as run:
             assert run.finish() == 0, run.text() + run.logs()
+            assert ("this run starts from step" in run.text()) == as_parent
     assert 0 < steps_made(home) == STEPS - expected["steps_made"], run.text()
     # The last bits differ between processors and versions of torch.
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)

@@ -11,7 +11,7 @@ state, ``random_numbers``.
 ``loop_position`` defines the loop position, ``variables`` saves the script's variables, and ``megatron`` saves
 Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, ``unchanged`` omits frozen weights,
 ``last_bits`` compares them across hardware, and ``finite`` detects NaN and inf. During a restore, ``in_place``
-preserves tensor addresses and ``restore_check`` verifies the result.
+preserves tensor addresses and ``restore_check`` verifies the result. ``changes`` applies new settings to it.
 
 ``layout`` finds ranks with identical state, ``resharding`` redistributes a state to a different set of ranks, and
 ``transfer`` sends a state between ranks.

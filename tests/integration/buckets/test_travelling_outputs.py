@@ -89,6 +89,25 @@ def test_a_resume_refuses_to_continue_another_file_that_has_the_name_of_its_log(
     assert (out / "rank-0.csv").read_text() == "another run's\n"
 
 
+@pytest.mark.timeout(600)
+def test_a_new_run_gets_the_files_of_its_parent_and_takes_them_to_the_next_machine(bucket, undisturbed, monkeypatch):
+    monkeypatch.setenv("STEPS", "25")
+    with Machine(f"{bucket}/a", script=[SCRIPT]) as machine:
+        machine.finish()
+    objects = Bucket(parent := runs_in(f"{bucket}/a")[0]).listing()
+    monkeypatch.setenv("STEPS", "300")
+    with Machine(f"{bucket}/b", f"--resume-from={bucket}/a", script=[SCRIPT]) as machine:
+        machine.train(12)
+        machine.preempt()
+        assert 1 < machine.steps()[0] <= 26
+    assert Bucket(parent).listing() == objects
+    directory.delete(parent)
+    with Machine(f"{bucket}/b", f"--resume-from={bucket}/a", script=[SCRIPT]) as machine:
+        machine.finish()
+        assert outputs_in(machine.home) == undisturbed
+        assert f"of {parent}" in machine.seamark("checkpoints", "list", f"{bucket}/b")
+
+
 def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):
     first, second = (f"{bucket}/_seamark-1{ending}" for ending in ("", ".2"))
     for run in (first, second):

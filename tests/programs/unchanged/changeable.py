@@ -47,12 +47,15 @@ def before_step(step, optimizer):
         time.sleep(0.2)
 
 
-def change(optimizer, *_):
+def change(optimizer, arguments, named):
     rate = args.rates.pop(0)
+    # Lightning makes its backward pass in a closure.
+    loss = named["closure"]() if named.get("closure") else None
     for group in optimizer.param_groups:
         group["lr"] = rate or 0.0
         for weight in group["params"] if rate is None else ():
             weight.grad = None
+    return arguments[:1], {"closure": lambda: loss}
 
 
 def with_loop(model):

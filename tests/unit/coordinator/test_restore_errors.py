@@ -7,9 +7,10 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
+from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import ErrorReport
 from seamarkd.cli.run.next_command import command_line, with_options
-from seamarkd.common.last_lines import GOES_ON, RUN_WITH
+from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.restore_errors import RestoreErrors, Suspicion, why_no_restart, with_cures
 
 CLOSED = "ValueError: I/O operation on closed file 7"
@@ -71,6 +72,8 @@ def test_the_cure_keeps_what_the_job_already_leaves_out() -> None:
         ("--from_scratch --resume-step=4", "--env SEAMARK_LEAVE_OUT=a", "--env SEAMARK_LEAVE_OUT=a"),
         ("--env SEAMARK_LEAVE_OUT=a -q", "--env SEAMARK_LEAVE_OUT=a,b", "--env SEAMARK_LEAVE_OUT=a,b -q"),
         ("--env=SEAMARK_LEAVE_OUT=a", "--from-scratch", "--from-scratch --env=SEAMARK_LEAVE_OUT=a"),
+        ("--resume-from=a --resume-step 4 --skip-steps 5:6", "--resume-from b", "--resume-from b --skip-steps 5:6"),
+        ("--resume-from a --resume-step 4", "--from-scratch", "--from-scratch --resume-from a --resume-step 4"),
     ],
 )
 def test_the_suggested_command_has_no_option_against_its_cure(given: str, added: str, expected: str) -> None:

@@ -8,6 +8,6 @@ dataset therefore costs nothing, and a new process keeps its own files, devices 
 objects, and ``watches`` detects changes in large objects. ``writer`` serializes the changes and documents their format.
 ``reader`` applies them, using ``functions`` for closures, ``nodes`` for references, and ``first_use`` for objects that
 can't be restored whole. ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes,
-``growth`` finds memory leaks, ``equal_functions`` finds functions that the loop has only set again, and ``variables``
-combines these modules.
+``constants`` finds those that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds
+functions that the loop has only set again, and ``variables`` combines these modules.
 """

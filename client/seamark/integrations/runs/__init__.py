@@ -1,7 +1,7 @@
 """Makes a script restarted by ``--auto-resume`` continue the same *run*, with a custom loop or a trainer.
 
-A run starts with the first job of a command and ends when the script finishes. Only ``trainings``, ``leaks`` and
-``time_stamps`` import torch.
+A run starts with the first job of a command and ends when the script finishes. Only ``trainings``, ``leaks``,
+``user_changes`` and ``time_stamps`` import torch.
 
 names         pure rules for a run's identity, and for names that contain a time or a number
 record        the stored format of the run's history
@@ -19,6 +19,10 @@ writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs
 fingerprint   decides whether a saved state belongs to this run
+edits         finds the script's checkpoints that the user has named or deleted
+parent        finds the run from which ``--resume-from`` starts
+parent_files  copies that run's outputs before they are changed
+user_changes  says what a resume does with each change, and which command does something else
 run           manages this process's run, from the start of the script to its exit
 travel        copies the outputs to the checkpoint directory, and restores them on another machine
 trainings     the collective operations at the start of a training loop

@@ -99,8 +99,7 @@ class Aside:
 
         The bytes behind ``repeated_from`` are not kept, because code that has run again has written them twice.
         """
-        if start < end:
-            self.before_change(path)
+        self.before_change(path)
         with io.FileIO(path, "r+") as file:
             if start < (last := min(end, end if repeated_from is None else repeated_from)):
                 piece = self._new_piece(path, start=start)

@@ -216,7 +216,7 @@ class RecordedTraining(LoopRecord):
         """The sentence that says how to continue this loop's state with other settings."""
         if not RUN.pid:
             return super().how_to_change
-        return f"To continue with the new ones, stop this job, and then{user_changes.resume_from(self._run_of_state)}"
+        return f"To continue with the new ones, stop this job. After that{user_changes.resume_from(self._run_of_state)}"
 
     def refuse(self) -> None:
         """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
@@ -358,7 +358,7 @@ def _name_finished(name: str) -> None:
     if not RUN.saved and (earlier := finished.latest(name)):
         tell_user(
             f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
-            "one: --skip-if-finished would exit instead. To train the finished run further, stop this job, and then"
+            "one: --skip-if-finished would exit instead. To train the finished run further, stop this job. After that"
             + user_changes.resume_from(earlier)
         )
 
@@ -368,5 +368,5 @@ def _name_unused(directories: Iterable[str]) -> None:
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
             "arguments or as another task. To resume that run, use its original command. To continue it with this "
-            f"job's arguments, stop this job, and then{user_changes.resume_from(found[0])}"
+            f"job's arguments, stop this job. After that{user_changes.resume_from(found[0])}"
         )

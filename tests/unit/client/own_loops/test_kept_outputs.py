@@ -247,3 +247,11 @@ def test_a_later_job_restores_an_array_from_the_checkpoint(trial, tmp_path, scri
     (out / "a.dat").unlink()
     assert trial(out, script) == 0
     assert tree(out) == tree(plain)
+
+
+def test_later_files_stay_hidden_after_a_snapshot_among_the_repeated_steps(trial, tmp_path, script):
+    write(script, OUT, step=f"Path(f'out/{{len(os.listdir(\"out\"))}}.bin').write_bytes(b'%f' % total); {MOMENT}")
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    assert trial(out := tmp_path / "run", script, kill_at=33, rare=True) == KILLED
+    assert [trial(out, script, kill_at=7), trial(out, script)] == [KILLED, 0]
+    assert tree(out) == tree(plain)
