@@ -210,7 +210,9 @@ class ScriptRun:
         if switch_in(os.environ, COPY_OUTPUTS) is not False:
             try:
                 with self.record.locked():
-                    restore_outputs_of(parent.run, self.record.roots["."])
+                    restored = restore_outputs_of(parent.run, self.record.roots["."])
+                if self.travel and restored:
+                    self.travel.adopt(self.directory, restored)
             except OSError as error:
                 raise RestartAbort(f"the files of the parent can't be restored: {error}") from None
 

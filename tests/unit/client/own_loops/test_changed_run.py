@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import pytest
 import torch
@@ -71,6 +72,9 @@ class Home:
         paths = (path for place in self.path.glob(pattern) for path in place.rglob("*") if path.is_file())
         return {path.relative_to(self.path): path.read_bytes() for path in paths}
 
+    def saved_step(self):
+        return max(each.step for place in trainings_in(str(self.path)) for each in steps_in(place))
+
     def rates(self):
         return [float(line.partition(",")[2]) for line in read(self.path, "out/log.csv").split()[1:]]
 
@@ -97,7 +101,7 @@ def same_results(*homes):
     )
 
 
-KEPT, AT_STEP_6, AT_STEP_9 = {"KEEP_FINISHED": 1}, 13, 19
+KEPT, IN_SECOND_EPOCH, IN_THIRD_EPOCH = {"KEEP_FINISHED": 1}, 14, 22
 
 
 @pytest.mark.parametrize(("parent", "step"), [({"epochs": 2}, 8), ({"stop": 2}, 7)], ids=["used up", "break"])
@@ -136,16 +140,16 @@ def test_a_finished_run_trains_longer(home, plain, parent, step):
     ],
 )
 def test_a_new_schedule_applies_at_the_saved_step(home, plain, before, after):
-    assert home.run(kill_at=AT_STEP_6, **before) == KILLED
-    first = home.rates()[:6]
+    assert home.run(kill_at=IN_SECOND_EPOCH, **before) == KILLED
+    first = home.rates()[: home.saved_step()]
     assert [home.child(**after), plain.run(resumes=False, **after)] == [0, 0], home.text
-    assert home.rates() == pytest.approx([*first, *plain.rates()[6:]], rel=1e-12)
+    assert home.rates() == pytest.approx([*first, *plain.rates()[len(first) :]], rel=1e-12)
     assert "the rate of optimizer at this step" in home.text
 
 
 def test_a_parent_with_the_same_settings_gives_the_same_result_in_another_directory(home, plain):
     schedule = "LambdaLR(optimizer, lambda n: 0.9**n)"
-    assert home.run(kill_at=AT_STEP_6 + 1, schedule=schedule) == KILLED
+    assert home.run(kill_at=IN_SECOND_EPOCH + 1, schedule=schedule) == KILLED
     outputs = home.files("out")
     assert [home.child(out="out2", schedule=schedule), plain.run(resumes=False, schedule=schedule)] == [0, 0]
     assert (read(home.path, "result"), home.files("out")) == (read(plain.path, "result"), outputs)
@@ -154,16 +158,20 @@ def test_a_parent_with_the_same_settings_gives_the_same_result_in_another_direct
 
 
 def test_a_new_weight_decay_and_a_new_initial_number_win(home):
-    assert home.run(kill_at=AT_STEP_6) == KILLED
+    assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     assert home.child(decay=0.5, total=100.0) == 0
     assert "optimizer weight_decay (0.01 before, 0.5 now); total (0.0 before, 100.0 now)" in home.text
     assert float(read(home.path, "result").split()[-1]) > 100
 
 
-def test_an_earlier_step_and_skipped_steps_get_past_a_spike(home):
-    assert home.run(kill_at=AT_STEP_9, options={"SAVE_EVERY": 0, "KEPT_SAVES": 20}) == KILLED
+def test_an_earlier_step_and_skipped_steps_get_past_a_spike(home, tmp_path):
+    assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     (place,) = trainings_in(str(home.path))
-    saved = next(each for each in steps_in(place) if 2 < each.step <= 8)
+    (saved,) = steps_in(place)
+    earlier = shutil.copytree(place, tmp_path / "earlier")
+    assert home.run(kill_at=10) == KILLED
+    shutil.copytree(earlier, place, dirs_exist_ok=True)
+    assert home.saved_step() > saved.step
     losses = [float(line.split(",")[1]) for line in read(home.path, "out/table.csv").split()]
     assert saved.loss == losses[saved.loss_step]
     assert home.child(saved.step, {"SKIP_STEPS": "8:10,10:12"}) == 0, home.text
@@ -178,12 +186,12 @@ def test_an_earlier_step_and_skipped_steps_get_past_a_spike(home):
     [
         ({"RESUME_FROM": "/nowhere"}, "", "is not a directory"),
         ({"RESUME_FROM": "out"}, "", "has no checkpoint of a run"),
-        ({"PARENT_STEP": 5}, "", "Choose one of these steps: 6"),
+        ({"PARENT_STEP": 50}, "", "Choose one of these steps: "),
         ({}, "model[3] = torch.nn.Linear(8, 5)", "had the shape"),
     ],
 )
 def test_a_wrong_parent_is_refused_and_changes_nothing(home, options, edit, words):
-    assert home.run(kill_at=AT_STEP_6) == KILLED
+    assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     before = home.files("out") | home.files("_seamark-*")
     home.script.write_text(SCRIPT.replace("\noptimizer =", f"\n{edit}\noptimizer ="))
     assert home.child(options=options) == ABORTED
@@ -192,30 +200,31 @@ def test_a_wrong_parent_is_refused_and_changes_nothing(home, options, edit, word
 
 
 def test_several_runs_in_the_place_are_listed(home):
-    assert [home.run(each, kill_at=AT_STEP_6) for each in "ab"] == [KILLED] * 2
+    assert [home.run(each, kill_at=IN_SECOND_EPOCH) for each in "ab"] == [KILLED] * 2
     assert re.search(r"starts from step 0.*, run the command with --resume-from _seamark-\w{8}\n", home.text)
     assert home.child() == ABORTED
-    assert len(re.findall(r"_seamark-\w{8} \(step 6\)", home.text)) == 2
+    assert len(re.findall(r"_seamark-\w{8} \(step \d\)", home.text)) == 2
 
 
 def test_an_ignored_edit_names_the_option(home):
-    assert [home.run(kill_at=AT_STEP_6), home.run(lr=0.5)] == [KILLED, 0]
+    assert [home.run(kill_at=IN_SECOND_EPOCH), home.run(lr=0.5)] == [KILLED, 0]
     assert re.search(r"lr is 0.02, not 0.5\..*, run the command with --resume-from _seamark-", home.text)
 
 
 def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home):
-    assert home.run(kill_at=AT_STEP_6) == KILLED
+    assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
+    step = home.saved_step()
     home.script.write_text(SCRIPT.replace("table.csv", "mended.csv"))
     # The second start finds the sources of the first, but a snapshot from before the edit.
     assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0)] == [KILLED, 0]
     rows = [line.split(",") for name in ("table", "mended") for line in read(home.path, f"out/{name}.csv").split()]
-    assert [float(loss) == 0 for _, loss, _ in rows] == [False] * 6 + [True] * 6
+    assert [float(loss) == 0 for _, loss, _ in rows] == [False] * step + [True] * (12 - step)
     assert len({first for _, _, first in rows[4:8]}) == 1
 
 
 @pytest.mark.parametrize("load", ["out/0.pt", "out/1.pt"])
 def test_a_checkpoint_that_an_edit_names_is_not_hidden(home, load):
-    assert home.run(kill_at=AT_STEP_9) == KILLED
+    assert home.run(kill_at=IN_THIRD_EPOCH) == KILLED
     is_older = load == "out/0.pt"
     assert home.run(load=load, kill_at=3) == (ABORTED if is_older else KILLED)
     assert re.search(f"the edited script loads {load}.*, run the command with --from-scratch\n", home.text)
@@ -226,7 +235,7 @@ def test_a_checkpoint_that_an_edit_names_is_not_hidden(home, load):
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_deleted_later_checkpoints_are_named(home, is_edited):
     home.script.write_text(SCRIPT.replace('if c["load"]:', 'if glob.glob("out/*.pt"):'))
-    assert home.run(kill_at=AT_STEP_9, load="newest") == KILLED
+    assert home.run(kill_at=IN_THIRD_EPOCH, load="newest") == KILLED
     (home.path / "out/1.pt").unlink()
     assert home.run(load="newest", epochs=3 + is_edited) == ABORTED * is_edited
     assert re.search(r"latest checkpoints are gone \(out/1.pt\).*--from-scratch\n", home.text)

@@ -14,9 +14,12 @@ from seamark.integrations.runs.travel.lists import Shelf
 from seamark.integrations.runs.travel.unpacking import Unpacker
 
 
-def restore_outputs_of(parent: str, working: str) -> None:
-    """Restores the outputs of the run in ``parent`` below ``working``. Raises an OSError if a store or a disk fails."""
-    (host, hosts), count, missing = own_place(os.environ), 0, list[str]()
+def restore_outputs_of(parent: str, working: str) -> list[str]:
+    """Restores the outputs of the run in ``parent`` below ``working``. Raises an OSError if a store or a disk fails.
+
+    Returns the files that were written, as lists of outputs name them.
+    """
+    (host, hosts), written, missing = own_place(os.environ), list[str](), list[str]()
     with writing():
         for other, name in lists.lists_for(parent, None).items():
             if name is None or other % hosts != host:
@@ -34,12 +37,13 @@ def restore_outputs_of(parent: str, working: str) -> None:
             }
             outcomes = Unpacker(shelf, working).unpack(wanted)
             files = [path.removeprefix("./") for path, each in absent.items() if each.kind == "file"]
-            count += sum(outcomes.get(path) == "written" for path in files)
+            written += [f"./{path}" for path in files if outcomes.get(path) == "written"]
             missing += [path for path in files if outcomes.get(path) != "written"]
-    if count:
-        print_line(f"restored {count:,} of the parent's files in {working}")
+    if written:
+        print_line(f"restored {len(written):,} of the parent's files in {working}")
     if missing:
         tell_user(
             f"these files of the parent are not restored: {some(missing, ', ')}. To get them, run seamark checkpoints "
             f"download {urls.relative(parent)} DIRECTORY"
         )
+    return written

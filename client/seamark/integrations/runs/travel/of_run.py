@@ -92,6 +92,13 @@ class Travel:
             self._arrival.restore(states, [self._real(word) for word in words if "/" in word])
             self._refuse_other_files()
 
+    def adopt(self, directory: str, paths: Sequence[str]) -> None:
+        """Makes files that no job of the run in ``directory`` has written travel with it."""
+        with self.ledger.locked():
+            held = self.ledger.holdings(directory)
+            held.unsent += paths
+            self.ledger.keep(held)
+
     def before_write(self, path: str) -> None:
         """Restores an output directory outside of the working directory, when the script first writes to it."""
         if self._arrival:
