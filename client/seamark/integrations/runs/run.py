@@ -358,8 +358,7 @@ class ScriptRun:
 
     def note_dead_end(self, step: int) -> None:
         """Records that no other run can continue from the final state of the latest training loop, of ``step``."""
-        self.ending.dead_ends.add(number := self.trainings[-1].number)
-        self.note(f"{DEAD_END} {number}", step)
+        self.note(f"{DEAD_END} {self.trainings[-1].number}", step)
 
     def end_training(self) -> None:
         """Switches to the setup after a training loop. Call it however the loop exits."""
@@ -478,6 +477,7 @@ class ScriptRun:
         earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
         self.remove_links([*earlier, *(path for note in done for path in note.value)])
         states = [self.record.absolute(each.directory) for each in self.trainings]
+        self.ending.dead_ends = {each.number for each in self.trainings if f"{DEAD_END} {each.number}" in self.notes}
         if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
             return
         for path in states if directory.remove_finished(self.directory, states) else ():

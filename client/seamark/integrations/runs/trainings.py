@@ -173,11 +173,12 @@ class RecordedTraining(LoopRecord):
         now = RunFingerprint(
             built, dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
         )
-        saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
-        self._fingerprints = (
-            RUN.parent.loops[self._event.number].fingerprint if RUN.parent and self._is_of_parent else saved,
-            now,
-        )
+        # Any setup may start from a parent.
+        is_judged = has_state and own_rank() == 0 and RUN.pid and not self._is_of_parent
+        before = saved = self._event.fingerprint if is_judged else None
+        if RUN.parent and self._is_of_parent:
+            before = RUN.parent.loops[self._event.number].fingerprint
+        self._fingerprints = before, now
         verdict, is_edited = gather((judge(saved, now) if saved else RunVerdict(False, ""), RUN.edits.has_any))[0]
         self.is_edited = is_edited or self._is_of_parent
         if state.variables:
