@@ -92,11 +92,11 @@ class Journal:
         """The outputs that a rank has created after a moment, except logs and what may be a marker of its failure.
 
         A file that a rename has created may have older content, as a rotated log does. ``with_markers`` adds the
-        possible markers whose names differ from those of other files only in a number.
+        possible markers that have a number in their names, and so may be the first of a series.
         """
         own = {path: each for path, each in self.first.items() if each.is_new and each.rank == rank}
         series = {path: (each.job, each.restarts, pattern_of(each.path)) for path, each in own.items()}
-        counts, patterns = Counter(series.values()), Counter(pattern for *_, pattern in series.values())
+        counts = Counter(series.values())
 
         def may_be_marker(path: str) -> bool:
             # An attempt fails only once, so a series of files with content has no markers.
@@ -105,7 +105,7 @@ class Journal:
             return _is_tiny(path) or (own[path].kind == "text" and path in self._last_writes)
 
         def is_wanted(path: str) -> bool:
-            return with_markers and patterns[series[path][2]] > 1
+            return with_markers and any(map(str.isdecimal, os.path.basename(path)))
 
         # The record has times in milliseconds.
         later = (path for path, each in own.items() if each.at > moment + 0.001 and not each.is_renamed)

@@ -296,6 +296,8 @@ class RecordedTraining(LoopRecord):
         if not self.is_last_saved:
             RUN.outputs.repeat_steps()
             return
+        if RUN.travel and (self._is_of_parent or (saved is None and not self._event.number)):
+            RUN.travel.start_over()
         if saved is not None:
             if RUN.travel and not self._is_of_parent:
                 RUN.travel.resume((self._event.number, step), saved, RUN.outputs)

@@ -98,6 +98,13 @@ class Arrival:
                 with self._ledger.locked():
                     self._ledger.keep(Restored(own_place(os.environ)))
 
+    def forget_losses(self) -> None:
+        """Notes that the run starts again, so that no later resume misses the outputs of a lost machine."""
+        with contextlib.suppress(OSError), self._ledger.locked():
+            self._restored = self._ledger.restored()
+            self._restored.moments.clear()
+            self._ledger.keep(self._restored)
+
     def before_write(self, path: str) -> None:
         """Restores the directory ``path``, or the one that holds it, if that has waited for the script to name it."""
         waiting = self._restored.waiting

@@ -140,6 +140,11 @@ class Travel:
             Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
         return self.order.directories(Journal(self._record.read(only_host=True), self._record.absolute))
 
+    def start_over(self) -> None:
+        """Notes that the run has no state of its own."""
+        if self._arrival:
+            self._arrival.forget_losses()
+
     def resume(self, moment: Moment, saved: Metadata, outputs: Outputs) -> None:
         """Fits the restored outputs to the state ``saved`` of ``moment``. Call it before ``Outputs.resume``."""
         if self._arrival is None:
