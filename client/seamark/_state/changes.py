@@ -100,8 +100,18 @@ class Setup:
                 failed.append(f"the schedule of {name}, which can't be advanced to the saved step ({error})")
             rates = [", ".join(f"{rate:.6g}" for rate in _rates(each)) for each in (restored, optimizer.param_groups)]
             if rates[0] != rates[1]:
-                changes.append(change_of(f"the rate of {name} at this step", *rates))
+                is_known = self._schedulers_of(name) or before.get(f"{name} lr") == str(restored[0].get("lr"))
+                when = "at this step" if is_known else "until the script sets it again"
+                changes.append(change_of(f"the rate of {name} {when}", *rates))
         return changes, failed
+
+    def _schedulers_of(self, name: str) -> dict[str, Any]:
+        # A wrapper has the groups of the optimizer inside of it.
+        groups = self._optimizers[name].param_groups
+        optimizers = {key: getattr(each, "optimizer", None) for key, each in self._outermost.items()}
+        return {
+            key: self._outermost[key] for key, each in optimizers.items() if getattr(each, "param_groups", 0) is groups
+        }
 
     def _set_hyperparameters(self, name: str, before: Mapping[str, str]) -> None:
         changed = self.changed(before)
@@ -116,8 +126,7 @@ class Setup:
     def _follow_schedule(self, name: str, before: Mapping[str, str], restored: list[Values]) -> None:
         """Advances an optimizer's new LR schedulers to the saved step, if they differ from the parent's."""
         groups, first = self._optimizers[name].param_groups, self._groups[name]
-        own = {key: each for key, each in self._outermost.items() if each.optimizer.param_groups is groups}
-        if not (timed := {key: each for key, each in own.items() if _is_timed(each)}):
+        if not (timed := {key: each for key, each in self._schedulers_of(name).items() if _is_timed(each)}):
             return
         tree = dict(part for key, each in timed.items() for part in _tree_of(key, each))
         loaded, values = list(map(_plain, groups)), {key: _plain(vars(each)) for key, each in tree.items()}

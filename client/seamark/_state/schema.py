@@ -135,6 +135,8 @@ class Metadata(TypedDict, total=False):
     """The loaders that keep one iterator for all epochs (``loaders/endless.py``)."""
     logs: dict[str, int]
     """The sizes of the text files that the script is writing."""
+    log_ends: dict[str, int]
+    """The checksums of the last bytes of these files."""
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     later_files: list[str]

@@ -86,6 +86,8 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         table = Table("step", "size", "age", "kind", "state", "loss", box=None, padding=(0, 0, 0, 2))
         for saved in own:
             kind = ("emergency" if saved.is_emergency else "checkpoint") + (", pinned" if saved.is_pinned else "")
+            of_run = runs.get(stored_runs.run_of(training))
+            kind += ", only for export" * bool(of_run and (os.path.basename(training), saved.step) in of_run.dead_ends)
             state = "DAMAGED" if damages.get(saved) else "verified" if saved in damages else "complete"
             age = duration(max(0.0, time.time() - saved.saved_at))
             state = state if saved.is_complete else "incomplete"

@@ -14,8 +14,8 @@ from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import any_store
 from seamark.checkpointing.marks import CheckpointError
 from seamark.integrations.runs import finished
-from seamark.integrations.runs.parent import Parent
-from seamark.integrations.runs.record import read_events
+from seamark.integrations.runs.parent import Parent, dead_ends_in
+from seamark.integrations.runs.record import Event, read_events
 from seamark.integrations.runs.travel import lists
 from seamark.integrations.runs.travel.lists import OutputEntry, OutputList, Shelf
 from seamark.integrations.runs.travel.unpacking import Unpacker
@@ -34,7 +34,9 @@ class StoredRun(NamedTuple):
     directory: str
     is_finished: bool
     outputs: dict[int, OutputList]
-    parent: Parent | None = None
+    parent: Parent | None
+    dead_ends: set[tuple[str, int]]
+    """A result of `dead_ends_in`."""
 
     @property
     def files(self) -> list[OutputEntry]:
@@ -62,11 +64,11 @@ def read_run(directory: str) -> StoredRun:
         outputs = {host: Shelf(directory, host).read(name) for host, name in names.items() if name}
     except DamagedObject as error:
         raise CheckpointError(str(error)) from None
-    parent = None
+    events: list[Event] = []
     # The checkpoints of a run with a damaged record can still be listed and exported.
     with contextlib.suppress(RestartAbort):
-        parent = Parent.noted_in(read_events(directory))
-    return StoredRun(directory, finished.is_finished(directory), outputs, parent)
+        events = read_events(directory)
+    return StoredRun(directory, finished.is_finished(directory), outputs, Parent.noted_in(events), dead_ends_in(events))
 
 
 def download(run: StoredRun, target: str, on_progress: Callable[[int], object]) -> tuple[int, list[str]]:

@@ -12,7 +12,7 @@ import csv
 import itertools
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations._core.trainer_adapter import TrainerAdapter
 from seamark.integrations._lightning.loop import open_without_deleting, package_of, set_version, trained_batches
+from seamark.integrations.runs.names import checksum
 from seamark.integrations.runs.run import RUN
 
 OLD_NOTE = "lightning.json"
@@ -108,13 +109,13 @@ class Files:
             self._recorded.note(self._note, {"versions": versions, "checkpoint": self._checkpoint})
 
     def packed(self) -> list[Any]:
-        """Returns the number of written rows and the buffered rows of each CSV log."""
+        """Returns the number of written rows, the buffered rows and a checksum of the last row of each CSV log."""
         return [table.packed() for table in self._tables]
 
     def load(self, packed: list[Any]) -> None:
         """Removes the rows of the steps that will be repeated."""
-        for table, (count, waiting) in zip(self._tables, packed, strict=False):
-            table.go_back(count, waiting)
+        for table, saved in zip(self._tables, packed, strict=False):
+            table.go_back(*saved)
 
     def _read(self, directory: str) -> dict[str, Any]:
         notes, found, prefix = self._recorded.notes, {}, f"{self._note} "
@@ -148,17 +149,25 @@ class _Table:
         self._writer, self._path = writer, Path(writer.metrics_file_path)
         rows = self._rows()
         writer.metrics_keys, self._count = rows[0] if rows else [], len(rows[1:])
+        self._last = _checksum_of(rows[-1]) if rows[1:] else 0
 
     def save(self, save: Callable[[], None]) -> None:
-        waiting = len(self._writer.metrics)
+        waiting = list(self._writer.metrics)
         save()
-        self._count += waiting
+        self._count += len(waiting)
+        self._last = _checksum_of(waiting[-1].values()) if waiting else self._last
 
-    def packed(self) -> tuple[int, list[dict[str, Any]]]:
-        return self._count, [{name: _number(value) for name, value in row.items()} for row in self._writer.metrics]
+    def packed(self) -> tuple[int, list[dict[str, Any]], int]:
+        waiting = [{name: _number(value) for name, value in row.items()} for row in self._writer.metrics]
+        return self._count, waiting, self._last
 
-    def go_back(self, count: int, waiting: list[Mapping[str, Any]]) -> None:
+    def go_back(self, count: int, waiting: list[Mapping[str, Any]], last: int = 0) -> None:
         rows = self._rows()[: 1 + count]
+        self._last = _checksum_of(rows[-1]) if rows[1:] else 0
+        if RUN.parent and rows and last not in (0, self._last):
+            tell_user(
+                f"{os.path.relpath(self._path)} is continued, but it no longer has the rows that the parent wrote"
+            )
         if rows:
             with self._path.open("rb") as file:
                 lines = csv.reader(line.decode(errors="replace") for line in iter(file.readline, b""))
@@ -173,6 +182,11 @@ class _Table:
             return []
         with self._path.open(newline="") as file:
             return list(csv.reader(file))
+
+
+def _checksum_of(row: Iterable[Any]) -> int:
+    """Returns a checksum of a row's values, which further columns don't change."""
+    return checksum(sorted(str(value) for value in row if value is not None and str(value)))
 
 
 def _number(value: Any) -> Any:

@@ -242,6 +242,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                     f"and stops at step {state.max_steps} at the latest, as after resume_from_checkpoint. So it may "
                     "train on fewer or more samples than planned. To avoid that, keep the global batch size the same"
                 )
+            elif adapter.run.is_of_parent and args.max_steps < 0 and not adapter.has_ended:
+                self._name_other_epochs(self._saved["epoch"], adapter.run.step)
             if trainer.is_deepspeed_enabled and trainer.deepspeed.zero_optimization_stage() == 3:
                 tell_user("total_flos will differ: with ZeRO 3, it counts the weights that happen to be gathered")
             # The script has had these already.
@@ -252,6 +254,18 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 self._load_ended()
             elif adapter.is_between_epochs:
                 self._load_finished_parent()
+
+    def _name_other_epochs(self, epoch: int, step: int) -> None:
+        """Warns if the parent's epochs had another number of steps, so that the trainer stops elsewhere than meant."""
+        args, state = self._trainer.args, self._trainer.state
+        length = state.max_steps / args.num_train_epochs
+        if not epoch * length - 1 < step < (epoch + 1) * length + 1:
+            needed = round(step + (args.num_train_epochs - epoch - 1) * length)
+            tell_user(
+                f"an epoch has {length:.0f} steps now, but the Trainer keeps the parent's count of {step} steps, as "
+                f"after resume_from_checkpoint. It stops at step {state.max_steps} at the latest, while epoch "
+                f"{args.num_train_epochs:g} would end near step {needed}. Keep the global batch size, or set max_steps"
+            )
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         """Marks the step as complete, before the trainer logs, evaluates and saves."""

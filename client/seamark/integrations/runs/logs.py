@@ -15,17 +15,18 @@ import stat
 import struct
 import time
 import weakref
+import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs.aside import EVENTS, Aside
+from seamark.integrations.runs.aside import BLOCK, EVENTS, Aside, fill
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.names import checksum
 from seamark.integrations.runs.parent_files import ParentFiles
 from seamark.integrations.runs.record import Marked, RunRecord
 
-MOST_FILES = 1_000
+MOST_FILES, END_BYTES = 1_000, 256
 TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
 NUMBER = re.compile(rb"(^|[,;\t])-?\d")
 TAILS, SLOTS, SLOT = "tails", 4_096, struct.Struct("<dIIqqq")
@@ -107,6 +108,7 @@ class Logs:
         self._marked, self._changed = set[str](), set[str]()
         self._headers: dict[str, bytes] = {}
         self._sizes: dict[str, int] = {}
+        self._ends: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
 
@@ -165,8 +167,18 @@ class Logs:
             self._note_write(path)
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                self._sizes[path] = os.path.getsize(path)
+                self._measure(path)
         return {self._record.portable(path): size for path, size in self._sizes.items()}
+
+    def ends(self) -> dict[str, int]:
+        """Returns ``Metadata.log_ends``. Call it after `sizes`."""
+        return {self._record.portable(path): end for path, end in self._ends.items() if path in self._sizes}
+
+    def _measure(self, path: str) -> None:
+        self._sizes[path] = size = os.path.getsize(path)
+        self._ends.pop(path, None)
+        if (end := _end_of(path, size)) is not None:
+            self._ends[path] = end
 
     def flush(self) -> None:
         """Flushes the logs that are still open."""
@@ -174,9 +186,12 @@ class Logs:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
 
-    def resume(self, saved: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False) -> None:
+    def resume(
+        self, saved: Mapping[str, int], ends: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False
+    ) -> None:
         """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
         sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
+        self._ends |= {self._record.absolute(path): end for path, end in ends.items()}
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
@@ -200,7 +215,7 @@ class Logs:
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
 
     def _go_on(self, path: str) -> None:
-        self._sizes[path] = os.path.getsize(path)
+        self._measure(path)
         self._stop_appending(path)
         self._note_header(path)
 
@@ -214,10 +229,22 @@ class Logs:
             size = self._of_parent.pop(path)
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                if self._parent.has_own_log(path) and size < (end := os.path.getsize(path)):
+                if self._ends.get(path, found := _end_of(path, size)) != found:
+                    self._find_lines_of_parent(path, size)
+                elif self._parent.has_own_log(path) and size < (end := os.path.getsize(path)):
                     # The parent's whole file is kept, so the lines need no second copy.
                     self._aside.cut(path, size, end, repeated_from=size)
                 self._go_on(path)
+
+    def _find_lines_of_parent(self, path: str, size: int) -> None:
+        """Gives a log that another run has changed the parent's first ``size`` bytes again, if a copy has them."""
+        copies = self._parent.copies_of(path) if self._parent.has_own_log(path) else []
+        if copy := next((each for each in copies if _end_of(each, size) == self._ends[path]), ""):
+            self._parent.before_write(path)
+            with open(copy, "rb") as file:
+                fill(path, (file.read(min(BLOCK, size - at)) for at in range(0, size, BLOCK)))
+        else:
+            tell_user(f"{os.path.relpath(path)} is continued, but it no longer has the lines that the parent wrote")
 
     def _note_header(self, path: str) -> None:
         """Remembers a table's header line, so that a second write of it can be dropped.
@@ -346,3 +373,10 @@ class Logs:
     def _flush(self, path: str) -> None:
         if (file := self._open.get(path)) and not getattr(file, "closed", False):
             file.flush()
+
+
+def _end_of(path: str, size: int) -> int | None:
+    """Returns a checksum of the last of a file's first ``size`` bytes, or None if it can't be read."""
+    with contextlib.suppress(OSError), io.FileIO(path) as file:
+        return zlib.crc32(os.pread(file.fileno(), min(size, END_BYTES), max(size - END_BYTES, 0)))
+    return None

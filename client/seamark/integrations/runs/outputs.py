@@ -21,7 +21,8 @@ from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import Aside, discard
 from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancestors
 from seamark.integrations.runs.logs import Logs
-from seamark.integrations.runs.parent_files import PARENT, ParentFiles
+from seamark.integrations.runs.parent import Parent
+from seamark.integrations.runs.parent_files import ParentFiles
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, Stage, TrainingStarted, Wrote, only
 from seamark.integrations.runs.versions import FirstReads, Seals
 from seamark.integrations.runs.writers.of_process import Writers
@@ -49,7 +50,7 @@ class Outputs:
     Args:
         earlier: the events of the earlier attempts.
         hides: whether to hide their outputs from the setup code. It is False if the script needs its own checkpoint.
-        parent_at: when the run has started from its parent, if it has one.
+        parent: the run from which this one has started, if any.
 
     Attributes:
         stage: the part of the script that is running.
@@ -59,13 +60,15 @@ class Outputs:
         own_checkpoints: the run's outputs that the rerun code has loaded as checkpoints.
     """
 
-    def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool, parent_at: float = 0.0) -> None:
+    def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool, parent: Parent | None = None) -> None:
         self._record, self._hides, self.started_at = record, hides, time.time()
         self.journal = journal = Journal(earlier, record.absolute)
         self.aside = Aside(record)
-        self.parent_files = parent = ParentFiles(record, [each for each in earlier if each.job == PARENT], parent_at)
-        self.aside.before_change = parent.before_write
-        self.logs = Logs(record, journal, self.aside, parent, lambda path: self.add(path, "text", is_new=False))
+        self.parent_files = ParentFiles(record, earlier, parent.at, parent.job) if parent else ParentFiles(record, [])
+        self.aside.before_change = self.parent_files.before_write
+        self.logs = Logs(
+            record, journal, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
+        )
         self.writers = Writers(record, earlier, journal, self.aside, self.logs.has)
         self.seals, self.first_reads = Seals(record), FirstReads(record)
         self.has_training = bool(only(TrainingStarted, earlier))
@@ -155,7 +158,7 @@ class Outputs:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
         sizes = self.logs.sizes()
         self.seals.renew()
-        saved: Metadata = {**self.writers.at_snapshot(), "logs": sizes}
+        saved: Metadata = {**self.writers.at_snapshot(), "logs": sizes, "log_ends": self.logs.ends()}
         if later := self._hidden.difference(self._markers):
             saved["later_files"] = sorted(map(self._record.portable, later))
         return saved
@@ -186,7 +189,7 @@ class Outputs:
         self.aside.step = step
         self.end_replay()
         self._remove_again(snapshot_at)
-        self.logs.resume(sizes, snapshot_at, is_of_parent=is_of_parent)
+        self.logs.resume(sizes, saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
         self._hide_later_files(saved, snapshot_at or math.inf)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -26,6 +26,7 @@ from seamark.integrations.runs.record import Event, Marked, Note, RunRecord, Tra
 
 DEAD_END = "no position at the end of training"
 """With a training's number, the name of the `Note` with the step of a final state from which no run can continue."""
+MOST_FOLDERS = 200
 STATE = re.compile(r"(loop|trainer|final)-\d+")
 RUN_DIRECTORY = re.compile(rf"{names.DIRECTORY}(-[0-9a-f]{{8}}(?:-(?P<set>\d+)-[0-9a-f]{{8}})?(-1)?)?(\.\d+)?")
 
@@ -50,12 +51,14 @@ class Parent(msgspec.Struct):
     Attributes:
         loops: its training loops, up to the one that the new run continues.
         seed: as in `TrainingStarted`.
+        job: the first job of the new run.
     """
 
     run: str
     loops: list[ParentLoop]
     seed: str
     at: float
+    job: str
 
     @classmethod
     def noted_in(cls, events: list[Event]) -> Parent | None:
@@ -98,13 +101,13 @@ def state_directory(run: str, number: int, loop: tuple[str, int]) -> str:
     return f"{run}/{'loop' if loop[0] else 'trainer'}-{number + 1}"
 
 
-def find_parent(location: str, step: int | None, own: str, program: str) -> tuple[Parent, list[Event]]:
+def find_parent(location: str, step: int | None, own: str, record: RunRecord) -> tuple[Parent, list[Event]]:
     """Returns the parent at ``location``, and the events that the new run gets from its record.
 
     Args:
         step: the wanted step; None for the latest one.
         own: the identity of the new run, whose directory may be at the same location.
-        program: the new run's value of ``Event.program``.
+        record: the new run's record.
 
     Raises:
         RestartAbort: there is no such checkpoint, or several runs have one.
@@ -131,7 +134,7 @@ def find_parent(location: str, step: int | None, own: str, program: str) -> tupl
     ]
     seed = next((each.seed for each in only(TrainingStarted, found.events) if each.seed), "")
     events = [each for each in found.events if each.program in ("", loops[-1][0].program)]
-    return Parent(found.run, parts, seed, time.time()), list(_inherited(events, program))
+    return Parent(found.run, parts, seed, time.time(), record.job), list(_inherited(events, record.program))
 
 
 def _only_candidate(location: str, own: str) -> _Candidate:
@@ -142,9 +145,7 @@ def _only_candidate(location: str, own: str) -> _Candidate:
         )
     if STATE.fullmatch(os.path.basename(location)):
         location = os.path.dirname(location)
-    is_run = RUN_DIRECTORY.fullmatch(os.path.basename(location))
-    inside = () if is_run else filter(RUN_DIRECTORY.fullmatch, sorted(any_store(location).listing().folders))
-    runs = [location] if is_run else [f"{location}/{name}" for name in inside if not name.startswith(own)]
+    runs = [location] if RUN_DIRECTORY.fullmatch(os.path.basename(location)) else _runs_in(location, own)
     # A trainer's directory may be beside that of its run, with a copy of the record.
     found: dict[frozenset[str], _Candidate] = {}
     for each in sorted(map(_candidate, runs), key=lambda each: len(each.events)):
@@ -160,14 +161,34 @@ def _only_candidate(location: str, own: str) -> _Candidate:
     return found.popitem()[1]
 
 
+def _runs_in(location: str, own: str, *, may_descend: bool = True) -> list[str]:
+    """Returns the directories of the other runs in ``location``, or else of those in its folders."""
+    folders = sorted(any_store(location).listing().folders)
+    runs = [f"{location}/{name}" for name in filter(RUN_DIRECTORY.fullmatch, folders) if not name.startswith(own)]
+    for name in [] if runs or not may_descend else folders[:MOST_FOLDERS]:
+        if urls.is_url(path := f"{location}/{name}") or os.access(path, os.R_OK | os.X_OK):
+            runs += _runs_in(path, own, may_descend=False)
+    return runs
+
+
+def dead_ends_in(events: list[Event]) -> set[tuple[str, int]]:
+    """Returns the directory's name and the step of each final checkpoint from which no run can continue."""
+    notes = {note.name: note.value for note in only(Note, events)}
+    return {
+        (f"final-{each.number + 1}" if each.loop[0] else os.path.basename(each.directory), notes[name])
+        for each in only(TrainingStarted, events)
+        if (name := f"{DEAD_END} {each.number}") in notes
+    }
+
+
 def _candidate(run: str) -> _Candidate:
     events = [*([] if urls.is_url(run) else RunRecord({}).read_index(run)), *read_events(run)]
-    notes = {note.name: note.value for note in only(Note, events)}
+    dead_ends = dead_ends_in(events)
     trainings = {each.number: each for each in only(TrainingStarted, events)}
-    return _Candidate(run, events, [(each, _steps_of(run, each, notes)) for _, each in sorted(trainings.items())])
+    return _Candidate(run, events, [(each, _steps_of(run, each, dead_ends)) for _, each in sorted(trainings.items())])
 
 
-def _steps_of(run: str, training: TrainingStarted, notes: Mapping[str, object]) -> dict[int, str]:
+def _steps_of(run: str, training: TrainingStarted, dead_ends: set[tuple[str, int]]) -> dict[int, str]:
     """Returns the directory of each checkpoint from which a training loop can continue, by step."""
     name = os.path.basename(training.directory)
     if STATE.fullmatch(name):
@@ -176,13 +197,12 @@ def _steps_of(run: str, training: TrainingStarted, notes: Mapping[str, object]) 
         # Without --checkpoint-dir, the run's directory is in the script's working directory.
         roots = {".": os.path.dirname(run)}
         state = run if name == os.path.basename(run) else names.absolute(training.directory, roots)
-    final = f"{run}/final-{training.number + 1}"
-    steps, last = (dict.fromkeys(directory.saved_steps(path), path) for path in (state, final))
-    dead_end = notes.get(f"{DEAD_END} {training.number}")
-    of_end = last if training.loop[0] else steps
-    for step in of_end.keys() & {dead_end}:
-        del of_end[step]
-    return steps | last
+    return {
+        step: path
+        for path in (state, f"{run}/final-{training.number + 1}")
+        for step in directory.saved_steps(path)
+        if (os.path.basename(path), step) not in dead_ends
+    }
 
 
 def _inherited(events: list[Event], program: str) -> Iterator[Event]:

@@ -6,8 +6,8 @@ import contextlib
 import os
 import shutil
 import stat
+from pathlib import Path
 
-from seamark._base.environment import LOOPS_DIRECTORY
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.notices import abort_job, tell_user
 from seamark.integrations.runs.journal import Journal, ancestors
@@ -16,17 +16,22 @@ from seamark.integrations.runs.record import Event, RunRecord
 
 PARENT = "parent"
 """The name of the `Note` with a run's ``Parent``, and the ``job`` of the events that the run has from its parent."""
+COPIES = f"{DIRECTORY}.parent-"
+"""Begins the name of each directory with copies, which is in the working directory."""
 
 
 class ParentFiles:
-    """The outputs of the parent, as of the Unix time ``at``. ``events`` are those from the parent's record.
+    """The outputs of a run's parent. In a run that has no parent, it does nothing.
 
-    Without events, as in a run that has no parent, it does nothing.
+    Args:
+        events: the events of the run's record, of which those from the parent count.
+        at, job: the Unix time at which the run has started from its parent, and the job that has done so.
     """
 
-    def __init__(self, record: RunRecord, events: list[Event], at: float) -> None:
-        self._record, self._at, self._journal = record, at, Journal(events, record.absolute)
-        self._directory = record.absolute(f"./{DIRECTORY}.parent-{checksum(os.environ.get(LOOPS_DIRECTORY)):08x}")
+    def __init__(self, record: RunRecord, events: list[Event], at: float = 0.0, job: str = "") -> None:
+        self._record, self._at = record, at
+        self._journal = Journal([each for each in events if each.job == PARENT], record.absolute)
+        self._directory = record.absolute(f"./{COPIES}{checksum(job):08x}")
 
     def is_unchanged(self, path: str) -> bool:
         """Whether ``path`` is a file of the parent that the new run has not written to."""
@@ -43,6 +48,12 @@ class ParentFiles:
         first = self._journal.first.get(path)
         return first is not None and (first.is_new or path in self._journal.marks["log"])
 
+    def copies_of(self, path: str) -> list[str]:
+        """Returns the copies of ``path`` that any run with a parent has made."""
+        inside = os.path.relpath(self._copy_of(path), self._directory)
+        directories = Path(self._directory).parent.glob(f"{COPIES}*")
+        return sorted(str(copy) for each in directories if (copy := each / inside).is_file())
+
     def before_write(self, path: str) -> None:
         """Copies ``path`` if it is still the parent's. Raises RestartAbort if that fails."""
         self._keep(path, may_link=False)
@@ -56,10 +67,8 @@ class ParentFiles:
     def _is_output(self, path: str) -> bool:
         """Whether the parent has written a file in or after its training, or as a note. Downloads don't count."""
         journal = self._journal
-        if path in journal.first:
-            return journal.is_changed_after(path, 0) or journal.is_note(path)
-        made = (each for each in ancestors(path) if each in journal.first)
-        return any(journal.is_changed_after(each, 0) for each in made)
+        made = (each for each in (path, *ancestors(path)) if each in journal.first)
+        return journal.is_note(path) or any(journal.is_changed_after(each, 0) for each in made)
 
     def _copy_of(self, path: str) -> str:
         return os.path.join(self._directory, self._record.portable(path).lstrip("$").removeprefix("./").lstrip("/"))

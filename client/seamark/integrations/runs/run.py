@@ -197,7 +197,7 @@ class ScriptRun:
         self.parent, self._from_parent = Parent.noted_in(events), None
         if self.parent is None and (location := os.environ.get(RESUME_FROM)):
             step = int(os.environ[PARENT_STEP]) if PARENT_STEP in os.environ else None
-            parent, from_parent = find_parent(location, step, self.identity, self.record.program)
+            parent, from_parent = find_parent(location, step, self.identity, self.record)
             if launched.is_below_launcher() and parent.set_number != number:
                 return []
             if not launched.own_rank() and directory.is_in_use(parent.run):
@@ -280,7 +280,7 @@ class ScriptRun:
         if self.notes.get(UNPROTECTED):
             # Only the script's own checkpoints have the progress.
             earlier, hides = earlier if trainings else [], False
-        self.outputs = Outputs(record, earlier, hides=hides, parent_at=self.parent.at if self.parent else 0.0)
+        self.outputs = Outputs(record, earlier, hides=hides, parent=self.parent)
         self.is_repeated = bool(earlier)
         known = [each.fingerprint for each in (*(self.parent.loops if self.parent else ()), *trainings)]
         self.edits = Edits([*filter(None, known)], self.sources, self.outputs.journal)

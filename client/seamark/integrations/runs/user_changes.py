@@ -19,6 +19,7 @@ from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import some, tell_user
+from seamark._worker.suspects import SUSPECTS
 from seamark.integrations.runs import directory
 from seamark.integrations.runs.edits import NAMED
 from seamark.integrations.runs.fingerprint import WEIGHTS, RunFingerprint, differing
@@ -93,6 +94,9 @@ def apply_changes(state: TrackedState, saved: Metadata, before: RunFingerprint |
     """Applies the user's changes to the state that was just restored from the parent, and names them."""
     assert RUN.parent is not None
     changes, failed = state.setup.apply(_setup_in(saved))
+    # An object may have kept a new setting by itself, and so differ from its saved state.
+    changed = state.setup.changed(_setup_in(saved))
+    SUSPECTS.lost = tuple(name for name in SUSPECTS.lost if not any(each.startswith(f"{name} ") for each in changed))
     if state.variables:
         numbers = state.variables.keep_new_numbers(saved.get("variables", {}), but=state.setup.holders)
         changes += [change_of(*each) for each in (*numbers, *state.variables.kept_constants)]
@@ -121,11 +125,11 @@ def name_kept_constants(state: TrackedState) -> None:
 def name_unfit_schedule(
     state: TrackedState, saved: Metadata, step: int, before: RunFingerprint, now: RunFingerprint
 ) -> None:
-    """Warns if an LR schedule counts steps, and another world size has changed how many the training has."""
-    if before.ranks == now.ranks or not (schedules := state.setup.step_schedules(step)):
-        return
+    """Warns if an LR schedule counts steps, and another world size or batch size has changed how many an epoch has."""
     lengths = [name for name in differing(before.built, now.built) if name.startswith(LENGTH)]
     evidence = [change_of(name, before.built[name], now.built[name]) for name in lengths]
+    if (before.ranks == now.ranks and not evidence) or not (schedules := state.setup.step_schedules(step)):
+        return
     earlier = _setup_in(saved)
     evidence += [
         change_of(name, earlier[name], state.setup.described[name])
@@ -133,10 +137,10 @@ def name_unfit_schedule(
         if name.startswith(tuple(schedules))
     ]
     if evidence and own_rank() == 0:
+        ranks = f"with a world size of {now.ranks} in place of {before.ranks}, " * (before.ranks != now.ranks)
         tell_user(
-            f"the LR schedule ({', '.join(schedules)}) no longer fits: it has counted the steps of {before.ranks} "
-            f"ranks, and with {now.ranks} these differ: {some(evidence, '; ')}. So it ends too early or too late. To "
-            "avoid that, keep the global batch size the same"
+            f"the LR schedule ({', '.join(schedules)}) may no longer fit, because it counts steps, and {ranks}these "
+            f"have changed: {some(evidence, '; ')}. To make it end with the training, keep the global batch size"
         )
 
 

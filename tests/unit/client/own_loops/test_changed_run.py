@@ -157,6 +157,22 @@ def test_a_parent_with_the_same_settings_gives_the_same_result_in_another_direct
     assert not home.files("_seamark.parent-*")
 
 
+def test_a_log_that_a_sibling_has_changed_gets_the_lines_of_the_parent_back(home):
+    assert home.run(options=KEPT, epochs=1) == 0
+    (first,) = home.path.glob("_seamark-*")
+    assert home.child(options=KEPT, epochs=2) == 0
+    (second,) = set(home.path.glob("_seamark-*")) - {first}
+    assert home.child(4, {"RESUME_FROM": first}, epochs=2, lr=0.00125) == 0
+    assert home.child(options={"RESUME_FROM": second}) == 0
+    assert home.rates() == [0.02] * 12
+    assert any(b"0.00125" in data for data in home.files("_seamark.parent-*").values())
+
+
+def test_a_log_that_another_job_has_rewritten_is_named(home):
+    assert [home.run(options=KEPT, epochs=1), home.run(resumes=False, lr=0.125), home.child()] == [0, 0, 0]
+    assert "out/log.csv is continued, but it no longer has the lines that the parent wrote" in home.text
+
+
 def test_a_new_weight_decay_and_a_new_initial_number_win(home):
     assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     assert home.child(decay=0.5, total=100.0) == 0
