@@ -22,6 +22,8 @@ UPDATED = "an optimizer has stepped"
 """The name of the `Note` that is recorded when setup ends and training starts."""
 OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
 MOST_NOTES, LARGEST_NOTE, LARGEST_FLAG = 16, 1 << 20, 64
+STREAMS, LARGEST_HEADER = (".gz", ".h5", ".hdf5", ".parquet", ".zip"), 2_048
+"""The files that setup code may open for training to fill, and the size that they have until then."""
 DAY = re.compile(r"(20\d\d\D?)?\d\d\D?\d\d|\d\d")
 
 
@@ -118,7 +120,8 @@ class Journal:
         if event.kind != "directory":
             return event.kind == "link" or self.is_log(path) or (event.kind == "text" and _size(path) <= LARGEST_NOTE)
         inside = _first_entries(path, MOST_NOTES + 1)
-        return len(inside) <= MOST_NOTES and all(map(self.is_note, inside))
+        begun = (each for each in inside if each.endswith(STREAMS) and _size(each) <= LARGEST_HEADER)
+        return len(inside) <= MOST_NOTES and all(map(self.is_note, set(inside).difference(begun)))
 
     def first_name(self, new: Wrote, taken: Collection[str]) -> str:
         """Returns the path from the first attempt that corresponds to a newly named path, or an empty string.

@@ -419,9 +419,12 @@ class ScriptRun:
         return bool(is_same) and self.outputs.is_replaying
 
     def note_own_exit(self) -> None:
-        """Records that this process was not killed, if ``leaks`` wants to know that."""
+        """Records that this process was not killed, if ``leaks`` wants to know that, and completes the record."""
         if self.notes.get(KILLS):
             self.note(KILLS, value=False)
+        if self.pid == os.getpid() and preemption.has_sigterm():
+            # The step after the last save may have created files, which the next job has to hide.
+            self.record.wait_for_uploads()
 
     @property
     def _has_finished(self) -> bool:
