@@ -103,8 +103,8 @@ class Journal:
         def may_be_marker(path: str) -> bool:
             # An attempt fails only once, so a series of files with content has no markers.
             if counts[series[path]] > 1:
-                return _is_tiny(path, 0)
-            return _is_tiny(path) or (own[path].kind == "text" and path in self._last_writes)
+                return is_tiny(path, 0)
+            return is_tiny(path) or (own[path].kind == "text" and path in self._last_writes)
 
         def is_wanted(path: str) -> bool:
             return with_markers and any(map(str.isdecimal, os.path.basename(path)))
@@ -157,10 +157,11 @@ class Journal:
         """
         if path not in self._last_writes or self.is_log(path) or not self.first[path].stage.is_training:
             return False
-        return _is_tiny(path)
+        return is_tiny(path)
 
 
-def _is_tiny(path: str, largest: int = LARGEST_FLAG) -> bool:
+def is_tiny(path: str, largest: int = LARGEST_FLAG) -> bool:
+    """Whether a path is as small as a marker: an empty directory, or a file of a few bytes."""
     return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= largest
 
 

@@ -19,7 +19,7 @@ from seamark._worker.notices import some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import Aside, discard
-from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancestors
+from seamark.integrations.runs.journal import OF_COMPILED_CODE, Journal, ancestors, is_tiny
 from seamark.integrations.runs.logs import Logs
 from seamark.integrations.runs.parent import Parent
 from seamark.integrations.runs.parent_files import ParentFiles
@@ -200,13 +200,14 @@ class Outputs:
         """
         journal, rank = self.journal, self._record.rank
         later, first = journal.made_after(snapshot_at, rank, with_markers=True), journal.first
-        markers = later - journal.made_after(snapshot_at, rank)
+        carried = first.keys() & map(self._record.absolute, saved.get("later_files", ()))
+        markers = set(filter(os.path.lexists, later - journal.made_after(snapshot_at, rank)))
+        markers.update(filter(is_tiny, carried))
         if "levels" not in saved:
             # A trainer decides by itself which of its checkpoints and tables it writes again.
             plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
             later = {path for path in plain if later.isdisjoint(ancestors(path))}
-        later |= first.keys() & map(self._record.absolute, saved.get("later_files", ()))
-        self._hide(later - self._made_again - set(self.writers.threads.earlier), markers)
+        self._hide((later | carried) - self._made_again - set(self.writers.threads.earlier), markers)
 
     def _remove_again(self, snapshot_at: float) -> None:
         """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.
