@@ -114,7 +114,9 @@ class Cursor:
         return entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files()
 
     def packed_after_loop(self) -> PackedState:
-        """Returns the state after the outermost loop's last item. A run whose loop has more items can continue it."""
+        """Returns the state after the outermost loop. If that has used all its items, a longer loop can continue it."""
+        if not self.outermost.is_exhausted:
+            return self.state.packed() | (entries(recorded_loss=loss) if (loss := self.state.recorded_loss) else {})
         self.state.before_snapshot()
         # An export needs the frozen weights too.
         self.state.unchanged = UnchangedTensors(self.state.state)

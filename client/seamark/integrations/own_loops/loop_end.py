@@ -44,8 +44,8 @@ def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> 
         if not level.is_exhausted:
             RUN.note_dead_end(step)
             run.save_newest_snapshot()
-        state = cursor.packed_after_loop if level.is_exhausted else cursor.state.packed
-        error = run.write_apart(RUN.ending.final_directory(RUN.directory, RUN.trainings[-1].number), step, state)
+        place = RUN.ending.final_directory(RUN.directory, RUN.trainings[-1].number)
+        error = run.write_apart(place, step, cursor.packed_after_loop)
     except (RuntimeError, OSError) as problem:
         # A rank has died, which the script's next collective shows too.
         error = str(problem)

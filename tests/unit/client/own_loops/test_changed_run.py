@@ -107,6 +107,7 @@ KEPT, IN_SECOND_EPOCH, IN_THIRD_EPOCH = {"KEEP_FINISHED": 1}, 14, 22
 @pytest.mark.parametrize(("parent", "step"), [({"epochs": 2}, 8), ({"stop": 2}, 7)], ids=["used up", "break"])
 def test_a_finished_run_trains_longer(home, plain, parent, step):
     assert home.run(options=KEPT, **parent) == 0
+    assert all(each.loss for place in trainings_in(str(home.path)) for each in steps_in(place))
     checkpoints, outputs = home.files("_seamark-*"), home.files("out")
     assert home.child(epochs=4, kill_at=7) == KILLED, home.text
     assert f"this run starts from step {step} of _seamark-" in home.text
