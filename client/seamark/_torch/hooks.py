@@ -66,6 +66,8 @@ class BackwardHook:
                         hook._function(outputs)
             return run(outputs, *more, **named)
 
+        # The original stays in the module that defines it, where pickle would find another object.
+        run_backward.__module__ = "torch.autograd"
         undo.enter_context(replaced(torch.autograd, _engine_run_backward=run_backward))
         cls._installed = run_backward, undo
 

@@ -22,7 +22,11 @@ from support.standalone import standalone
 pytestmark = pytest.mark.timeout(600)
 
 IN_THE_JOB = (When.WORKER, When.AUTO, When.RESUME, When.SNAPSHOTS)
-RENAMED = {"torch.distributed.distributed_c10d.rendezvous", "importlib.machinery.SourceFileLoader.get_code"}
+RENAMED = {
+    "torch.distributed.distributed_c10d.rendezvous",
+    "importlib.machinery.SourceFileLoader.get_code",
+    "torch.autograd._engine_run_backward",
+}
 """These pickle under the name of the patched place, because the original stays in the place that defines it."""
 
 
