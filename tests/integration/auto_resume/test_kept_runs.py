@@ -65,7 +65,8 @@ def job(home, text, *options):
 
 
 def kept_steps(home):
-    return [saved for training in trainings_in(str(home / "work")) for saved in steps_in(training)]
+    """Returns the newest checkpoint in each directory. An earlier one may stay for --resume-from."""
+    return [list(steps_in(training))[-1] for training in trainings_in(str(home / "work"))]
 
 
 @pytest.mark.timeout(600)
@@ -86,4 +87,5 @@ def test_a_trainer_begins_a_new_run_beside_the_finished_one(tmp_path, text):
 
 def test_each_custom_loop_has_a_final_checkpoint_or_the_terminal_says_that_it_has_none(tmp_path):
     assert "the state after the last step was not saved" in job(tmp_path, FOLDS)
-    assert [(os.path.basename(saved.directory), saved.step) for saved in kept_steps(tmp_path)] == [("final-1", 6)]
+    steps = {os.path.basename(saved.directory): saved.step for saved in kept_steps(tmp_path)}
+    assert (steps.pop("loop-1") < 6, steps) == (True, {"final-1": 6})

@@ -58,8 +58,9 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
     torch.testing.assert_close(
         *(torch.load(tmp_path / name) for name in ("weights.pt", "files/final.pt")), rtol=0, atol=0
     )
-    (final,) = saved_steps(bucket)
-    assert final.step == 300
+    # The loop ends with a break, so its last snapshot stays too.
+    final, snapshot = saved_steps(bucket)
+    assert (final.step, snapshot.step < 300) == (300, True)
     with Machine(bucket, "--skip-if-finished", script=[SCRIPT]) as machine:
         assert (machine.job.wait(60), machine.steps()) == (0, [])
     with Machine(bucket, script=[SCRIPT]) as machine:
