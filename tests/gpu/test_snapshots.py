@@ -10,7 +10,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,12 +18,15 @@ import torch
 from gpu_jobs import run_job
 from torch.utils._python_dispatch import TorchDispatchMode
 
+import seamark
 from seamark._state import checksums
 from seamark._state.checksums import content_of, matches, row_sums
 from seamark._state.encoding import bytes_of, dense
+from seamark._state.finite import Scan
 from seamark._storage.memory import copying, slots
 from seamark._torch.tensors import tensors_in
 from support.copies import Copier
+from support.one_rank import new_process
 from support.proofs import SEED, size
 from support.standalone import TORCH
 from support.tracked_jobs import RANKS, digests, repeated_steps, reports, steps_for, train_plainly, train_tracked
@@ -119,6 +122,61 @@ def test_a_copy_finds_the_tensors_with_nan(stores) -> None:
     tensors = [torch.ones(5000, device="cuda") for _ in range(4)]
     tensors[1][77], tensors[2][4999] = math.nan, math.inf
     assert Copier(tensors[:2], tensors[2:], stores=stores).begin().finish().not_finite == {1, 2}
+
+
+@contextmanager
+def full_gpu() -> Iterator[None]:
+    """Within the block, not even the smallest tensor fits on the GPU, on any stream."""
+    torch.cuda.empty_cache()
+    torch.cuda.set_per_process_memory_fraction(1e-9)
+    fillers = []
+    try:
+        for stream in (torch.cuda.current_stream(), copying._side_stream(torch.device("cuda", 0))):
+            for length in (2 << 20, 64 << 10, 512):
+                with torch.cuda.stream(stream), suppress(torch.OutOfMemoryError):
+                    while True:
+                        fillers.append(torch.empty(length, dtype=torch.uint8, device="cuda"))
+        yield
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)
+
+
+@pytest.mark.parametrize("stores", [True, False])
+def test_a_full_gpu_gives_the_same_snapshot_and_findings(stores, monkeypatch) -> None:
+    told = []
+    monkeypatch.setattr(copying, "tell_user", told.append)
+    monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
+    tensors = [*awkward_tensors("cuda"), torch.ones(5000, device="cuda"), torch.full((9000,), math.inf, device="cuda")]
+    usual, copier = (Copier(tensors[::2], tensors[1::2], stores=stores) for _ in range(2))
+    expected = usual.begin().finish()
+    with full_gpu():
+        result = copier.begin().finish()
+        assert result == expected
+        assert [*map(content_of, copier.tensors)] == result.contents
+        assert set(Scan(dict(enumerate(copier.tensors))).result()) == result.not_finite != set()
+        for number, content in enumerate(result.contents if stores else ()):
+            assert matches(copier.data(number), content)
+    assert "too little free memory" in told[0]
+
+
+def test_a_training_on_a_gpu_that_is_full_between_its_steps_resumes(tmp_path: Path) -> None:
+    def train(steps: int, directory: Path | None) -> list[float]:
+        new_process()
+        torch.manual_seed(0)
+        model = torch.nn.Linear(300, 300, device="cuda")
+        optimizer = torch.optim.AdamW(model.parameters())
+        state = directory and seamark.track(directory, save_every=0, model=model, optimizer=optimizer)
+        with ExitStack() as between_steps:
+            for step in state.steps(steps) if state else range(steps):
+                between_steps.close()
+                model(torch.full((2, 300), step + 1.0, device="cuda")).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                between_steps.enter_context(full_gpu())
+        return model.bias.tolist()
+
+    train(4, tmp_path)
+    assert train(7, tmp_path) == train(7, None)
 
 
 def test_the_training_goes_on_during_a_copy_and_only_the_update_waits() -> None:

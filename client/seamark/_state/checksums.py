@@ -9,6 +9,7 @@ Saved snapshots contain both kinds, so neither algorithm may change.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import threading
@@ -17,7 +18,7 @@ from collections.abc import Iterable, Iterator
 import torch
 import xxhash
 
-from seamark._state.encoding import bytes_of, dense, pack
+from seamark._state.encoding import bytes_of, dense, host_pieces, pack
 from seamark._state.schema import Content
 from seamark._torch import gpu
 from seamark._torch.tensors import local
@@ -41,10 +42,11 @@ hash_bytes = xxhash.xxh3_64_intdigest
 
 def content_of(tensor: torch.Tensor) -> Content:
     """Returns the size and checksum of a tensor on any device. Synchronizes with the GPU for a CUDA tensor."""
-    tensor = dense(tensor)
-    if tensor.is_cuda and tensor.numel():
+    if not (tensor.is_cuda and tensor.numel()):
+        return Content(tensor.nbytes, _hash(dense(tensor).cpu()))
+    with contextlib.suppress(torch.OutOfMemoryError):
         return content_of_sums(tensor.nbytes, row_sums(tensor).cpu())
-    return Content(tensor.nbytes, _hash(tensor.cpu()))
+    return content_of_sums(tensor.nbytes, torch.cat([*map(row_sums, host_pieces(tensor, PIECE_BYTES))]))
 
 
 def matches(data: torch.Tensor, content: Content) -> bool:
@@ -53,10 +55,10 @@ def matches(data: torch.Tensor, content: Content) -> bool:
         return content_of(data) == content
     # Another thread would delay the training. And the current device may be one on which this rank does not work.
     if threading.current_thread() is threading.main_thread() and (device := gpu.own()) is not None:
-        sums = torch.cat([row_sums(piece.cuda(device)) for piece in data.split(PIECE_BYTES)])
-    else:
-        sums = row_sums(data)
-    return content_of_sums(len(data), sums.cpu()) == content
+        with contextlib.suppress(torch.OutOfMemoryError):
+            sums = torch.cat([row_sums(piece.cuda(device)) for piece in data.split(PIECE_BYTES)])
+            return content_of_sums(len(data), sums.cpu()) == content
+    return content_of_sums(len(data), row_sums(data)) == content
 
 
 def row_sums(tensor: torch.Tensor) -> torch.Tensor:

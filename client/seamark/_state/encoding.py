@@ -17,7 +17,7 @@ import math
 import pickle
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgpack
@@ -234,6 +234,15 @@ def dense(tensor: torch.Tensor) -> torch.Tensor:
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     """Returns a tensor's bytes as a flat uint8 tensor on the same device. A `dense` tensor is not copied."""
     return dense(tensor).as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def host_pieces(tensor: torch.Tensor, size: int) -> Iterator[torch.Tensor]:
+    """Copies a tensor's bytes to the host in chunks of ``size`` bytes, without allocating memory on its GPU."""
+    if not is_dense(tensor):
+        shape, strides = tensor.shape, tensor.stride()
+        span = 1 + sum((length - 1) * stride for length, stride in zip(shape, strides, strict=True))
+        tensor = tensor.as_strided((span,), (1,)).cpu().as_strided(shape, strides)
+    return (piece.cpu() for piece in bytes_of(tensor).split(size))
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:

@@ -8,6 +8,8 @@ from typing import Generic, TypeVar
 
 import torch
 
+from seamark._state.checksums import PIECE_BYTES
+from seamark._state.encoding import host_pieces
 from seamark._torch.tensors import largest_magnitudes
 
 Name = TypeVar("Name")
@@ -24,6 +26,10 @@ def is_finite(tensor: torch.Tensor) -> bool:
     values = _real(tensor)
     # The sum is the quickest pass, but finite values can add up to inf.
     return math.isfinite(values.sum()) or all(map(math.isfinite, values.aminmax()))
+
+
+def _is_finite_on_host(tensor: torch.Tensor) -> bool:
+    return all(is_finite(piece.view(tensor.dtype)) for piece in host_pieces(tensor, PIECE_BYTES))
 
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:
@@ -45,16 +51,22 @@ class Scan(Generic[Name]):
             if name in but or not has_floats(tensor) or not tensor.numel():
                 continue
             if tensor.is_cuda:
-                on_gpus.setdefault((tensor.device, tensor.dtype), {})[name] = _real(tensor)
+                on_gpus.setdefault((tensor.device, tensor.dtype), {})[name] = tensor
             elif not is_finite(tensor):
                 self.found.add(name)
-        self._pending = []
+        self._pending: list[tuple[torch.device, list[Name], torch.Tensor, torch.cuda.Event]] = []
         for (device, _), alike in on_gpus.items():
-            with torch.cuda.device(device):
-                largest = largest_magnitudes(list(alike.values())).to("cpu", non_blocking=True)
-                copied = torch.cuda.Event(blocking=True)
-                copied.record()
-            self._pending.append((device, list(alike), largest, copied))
+            try:
+                self._begin_on_gpu(device, alike)
+            except torch.OutOfMemoryError:
+                self.found |= {name for name, tensor in alike.items() if not _is_finite_on_host(tensor)}
+
+    def _begin_on_gpu(self, device: torch.device, alike: Mapping[Name, torch.Tensor]) -> None:
+        with torch.cuda.device(device):
+            largest = largest_magnitudes([*map(_real, alike.values())]).to("cpu", non_blocking=True)
+            copied = torch.cuda.Event(blocking=True)
+            copied.record()
+        self._pending.append((device, list(alike), largest, copied))
 
     def result(self) -> list[Name]:
         """Waits for the GPUs, in any thread. Returns the names of the tensors that are not finite, in their order."""

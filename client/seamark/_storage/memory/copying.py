@@ -1,12 +1,15 @@
 """Copies a state's tensors into a staging buffer, computes their checksums, and scans them for NaN and inf.
 
-CPU tensors are copied before the step, as are GPU tensors that a forward or backward pass may modify. The remaining
-*stable* GPU tensors are copied on a side stream, overlapped with the step, and the optimizer waits for that copy.
-Checksums verify that they did not change.
+CPU tensors are copied before the step, and the copies of large ones are checksummed and scanned during the step.
+
+GPU tensors that a forward or backward pass may modify are copied before the step too. The remaining *stable* GPU
+tensors are copied on a side stream, overlapped with the step, and the optimizer waits for that copy. Checksums verify
+that they did not change. If the GPU has no memory for this, the host does all the work before the step.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import itertools
@@ -17,13 +20,23 @@ import torch
 import xxhash
 
 from seamark._state import checksums
-from seamark._state.checksums import content_of_sums, hash_bytes, joined, memory_at, pieces, rows_in, sums_of_piece
-from seamark._state.encoding import bytes_of, dense, is_dense
+from seamark._state.checksums import (
+    content_of_sums,
+    hash_bytes,
+    joined,
+    memory_at,
+    pieces,
+    row_sums,
+    rows_in,
+    sums_of_piece,
+)
+from seamark._state.encoding import bytes_of, dense, host_pieces, is_dense
 from seamark._state.finite import Scan, is_finite
 from seamark._state.schema import Content
 from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.slots import SnapshotSlot
+from seamark._worker.notices import tell_user
 
 MOST_PIECES = 160
 """The maximum number of chunks in which a GPU copies a state.
@@ -59,21 +72,27 @@ class Copy:
         slot: the destination buffer.
 
     Attributes:
-        is_overlapped: whether part of the copy runs asynchronously on a GPU, so that `finish` has work left.
+        is_overlapped: whether `finish` has work left, which may run during the step.
+        is_checked_later: whether part of that work is the CPU's, rather than a wait for a GPU.
     """
 
     def __init__(self, tensors: Sequence[torch.Tensor], arrangement: Arrangement, slot: SnapshotSlot) -> None:
         self._result = CopyResult([Content(0, 0)] * len(tensors))
         self._parts: list[_FromGpu] = []
+        self._from_host: _FromHost | None = None
         # The GPUs come first, so that they work while the host copies.
         for device in sorted({run.treatment.device for run in arrangement.runs}, reverse=True):
             runs = [run for run in arrangement.runs if run.treatment.device == device]
             shared = tensors, runs, arrangement, slot, self._result
             if device == HOST:
-                _FromHost(*shared)
-            else:
+                self._from_host = _FromHost(*shared)
+                continue
+            with contextlib.suppress(torch.OutOfMemoryError):
                 self._parts.append(_FromGpu(*shared))
-        self.is_overlapped = bool(self._parts)
+                continue
+            _copy_from_full_gpu(*shared)
+        self.is_checked_later = bool(self._from_host and self._from_host.unchecked)
+        self.is_overlapped = bool(self._parts) or self.is_checked_later
 
     def before_update(self) -> None:
         """Blocks until the stable tensors are copied and may be modified. Already queued GPU work keeps running."""
@@ -82,13 +101,19 @@ class Copy:
 
     def finish(self) -> CopyResult:
         """Waits for the copy to complete and returns its result. Any thread may call it."""
+        if self._from_host:
+            self._from_host.finish()
         for part in reversed(self._parts):
             part.finish()
         return self._result
 
 
 class _FromHost:
-    """Copies the CPU tensors of a snapshot, synchronously in the constructor."""
+    """Copies the CPU tensors of a snapshot, synchronously in the constructor.
+
+    Attributes:
+        unchecked: what `finish` has to check: a large tensor's index, its copy, and its dtype if it is scanned.
+    """
 
     def __init__(
         self,
@@ -99,7 +124,8 @@ class _FromHost:
         result: CopyResult,
     ) -> None:
         self._offsets, self._sizes = arrangement.offsets, arrangement.sizes
-        self._address, self._result = slot.data(0, 1).data_ptr(), result
+        self._slot, self._address, self._result = slot, slot.data(0, 1).data_ptr(), result
+        self.unchecked: list[tuple[int, torch.Tensor, torch.dtype | None]] = []
         for treatment, numbers in runs:
             if not treatment.is_bulk:
                 self._copy_small(numbers, tensors, treatment.floats)
@@ -121,19 +147,52 @@ class _FromHost:
             self._result.not_finite |= Scan({number: tensors[number] for number in numbers}).found
 
     def _copy_large(self, number: int, tensor: torch.Tensor, floats: torch.dtype | None) -> None:
-        """Copies and checksums a large CPU tensor, and checks it for NaN and inf.
+        if (offset := self._offsets[number]) == ELSEWHERE:
+            # Another rank copies this tensor, and the step will change it. A check takes less time than a copy.
+            self._check(number, bytes_of(tensor), floats)
+        else:
+            ctypes.memmove(self._address + offset, tensor.data_ptr(), tensor.nbytes)
+            self.unchecked.append((number, self._slot.data(offset, tensor.nbytes), floats))
 
-        The tensor is processed in chunks so that the second and third passes hit the CPU cache.
-        """
-        checksum, offset = xxhash.xxh3_64(), self._offsets[number]
-        for piece in bytes_of(tensor).split(checksums.HOST_PIECE_BYTES):
-            if offset != ELSEWHERE:
-                ctypes.memmove(self._address + offset, piece.data_ptr(), piece.nbytes)
-                offset += piece.nbytes
+    def finish(self) -> None:
+        unchecked, self.unchecked = self.unchecked, []
+        for each in unchecked:
+            self._check(*each)
+
+    def _check(self, number: int, data: torch.Tensor, floats: torch.dtype | None) -> None:
+        """Checksums a tensor's bytes and scans them, in chunks so that the second pass hits the CPU cache."""
+        checksum = xxhash.xxh3_64()
+        for piece in data.split(checksums.HOST_PIECE_BYTES):
             checksum.update(memory_at(piece.data_ptr(), piece.nbytes))
             if floats and not is_finite(piece.view(floats)):
                 self._result.not_finite.add(number)
         self._result.contents[number] = Content(self._sizes[number], checksum.intdigest())
+
+
+def _copy_from_full_gpu(
+    tensors: Sequence[torch.Tensor],
+    runs: Sequence[Run],
+    arrangement: Arrangement,
+    slot: SnapshotSlot,
+    result: CopyResult,
+) -> None:
+    """Copies the tensors of one GPU synchronously and without GPU memory, with the same result as `_FromGpu`."""
+    tell_user(
+        "a GPU has too little free memory to copy a snapshot during the step. Such snapshots block the training while "
+        "the CPU copies and checks them, and become rarer"
+    )
+    # The attempt that has run out of memory may still be writing to the buffer.
+    torch.cuda.synchronize(runs[0].treatment.device)
+    for treatment, numbers in runs:
+        for number in numbers:
+            sums, offset = [], arrangement.offsets[number]
+            for count, piece in enumerate(host_pieces(tensors[number], checksums.PIECE_BYTES)):
+                if offset != ELSEWHERE:
+                    slot.data(offset + count * checksums.PIECE_BYTES, len(piece)).copy_(piece)
+                sums.append(row_sums(piece))
+                if treatment.floats and not is_finite(piece.view(treatment.floats)):
+                    result.not_finite.add(number)
+            result.contents[number] = content_of_sums(arrangement.sizes[number], torch.cat(sums))
 
 
 class _FromGpu:

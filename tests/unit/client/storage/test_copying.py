@@ -51,3 +51,11 @@ def test_the_copy_is_complete_before_the_step():
     expected, copy = content_of(weight), Copier([weight]).begin()
     weight.zero_()
     assert copy.finish() == copying.CopyResult([expected])
+
+
+def test_a_large_tensor_is_only_copied_before_the_step(monkeypatch):
+    with monkeypatch.context() as before_the_step:
+        before_the_step.setattr(copying, "xxhash", None)
+        before_the_step.setattr(copying, "is_finite", None)
+        copy = Copier([torch.full((SIZE,), math.nan)]).begin()
+    assert copy.finish().not_finite == {0}
