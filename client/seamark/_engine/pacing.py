@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
-from seamark._engine.intervals import LONGEST, Failures
-from seamark._worker.state_settings import Overhead
+from seamark._engine.intervals import Failures, longest_interval
+from seamark._worker.state_settings import Overhead, StateSettings
 
 CREDIT = 2.0
 """Every step gets a snapshot until snapshots have cost this many seconds, so a short test repeats only one step."""
@@ -72,6 +72,7 @@ class Pacing:
         share: the ``max_overhead`` argument of `seamark.track`.
 
     Attributes:
+        max_interval: as in ``StateSettings``.
         is_asked: whether a snapshot should come soon, ahead of its interval.
         is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
@@ -81,7 +82,7 @@ class Pacing:
     """
 
     def __init__(self, share: Overhead) -> None:
-        self.share, self.failures = share, Failures()
+        self.share, self.failures, self.max_interval = share, Failures(), StateSettings().max_interval
         self.is_asked = self.is_in_last_epoch = self.is_reported = self.has_probed = self.is_provisional = False
         self.mean_cost = self._since_snapshot = self._trained = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
@@ -107,11 +108,16 @@ class Pacing:
         return max(median_low([each.seconds / each.steps for each in self._stretches] or [0.0]), 1e-6)
 
     @property
+    def longest(self) -> float:
+        """The current limit of the intervals of snapshots, copies and checkpoints, in seconds."""
+        return longest_interval(self._trained, self.max_interval)
+
+    @property
     def interval(self) -> float:
         """The seconds between two snapshots, once the credit is used up."""
         if self.share == "auto":
             # A little before a save is due, so that one snapshot serves both.
-            return min(self.failures.between_snapshots(self.cost), 0.95 * LONGEST)
+            return self.failures.between_snapshots(self.cost, 0.95 * self.longest)
         return 0.0 if self.share is None else self.cost / self.share
 
     @property
@@ -137,6 +143,26 @@ class Pacing:
         if self.interval <= self.step_seconds or (is_cheap and self._trained >= REPORT_AFTER):
             return self._snapshots >= 12
         return self._votes_without_snapshot > len(self._stretches)
+
+    @property
+    def has_settled(self) -> bool:
+        """Whether snapshots follow the interval, rather than every step."""
+        return self.share is not None and self._credit <= 0
+
+    @property
+    def for_next_job(self) -> tuple[float, float]:
+        """The value of ``Metadata.pacing``."""
+        return self.own_cost, self._credit
+
+    def resume(self, saved: tuple[float, float] | None) -> None:
+        """Notes that the run has restored a state, whose ``Metadata.pacing`` is ``saved``.
+
+        A new job continues with that cost and credit, so it need not take a snapshot in every step again.
+        """
+        self._since_snapshot = 0.0
+        if saved and saved[0] and not self._costs:
+            self._costs.extend([saved[0]] * 2)
+            self._credit = saved[1]
 
     def add_cost(self, seconds: float) -> None:
         """Records a snapshot's duration. One-time costs, such as an import, are not charged against `CREDIT`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from seamark._engine.intervals import LONGEST
+from seamark._engine.intervals import LONGEST_AT_FIRST
 
 LEAST_PATIENCE = 10.0
 """Minimum seconds before an unfinished write is reported. It is normally reported when the next one is due."""
@@ -31,7 +31,7 @@ class SinceSave(NamedTuple):
     step: int
     saved_step: int
     seconds: float
-    interval: float = LONGEST
+    interval: float = LONGEST_AT_FIRST
 
 
 class SaveSchedule(Protocol):

@@ -1,7 +1,7 @@
 """Takes and checks the planned snapshots, and runs the votes, in which the ranks sum their status flags.
 
-Between votes, steps are only counted. A background thread finishes the copy from the GPU and runs the vote, whose
-result is needed one step later.
+Between votes, steps are only counted. A background thread finishes and checks the copy, and runs the vote, whose result
+is needed one step later.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import weakref
 import zlib
 from collections.abc import Callable, Mapping
 from typing import Protocol
+
+import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
@@ -29,7 +31,7 @@ from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
-from seamark._worker.notices import print_line
+from seamark._worker.notices import print_line, tell_user
 from seamark._worker.preemption import has_sigterm
 from seamark._worker.steps import STEPS
 from seamark._worker.updates import UPDATES
@@ -107,8 +109,16 @@ class Snapshots:
         """After `last_vote`, the step of the latest snapshot that all ranks have; -1 if there is none."""
         return confirmed.step if (confirmed := self.memory.kept.confirmed) else -1
 
+    def begin_without_snapshot(self) -> None:
+        """Leaves the first snapshot to the pacing, because all ranks still have the one that they have restored."""
+        self._plan = StepPlan(0, NEVER)
+
     def last_vote(self) -> Vote:
         """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
+        if self.voting and self.voting.is_busy and self.memory.copy and self.memory.copy.is_checked_later:
+            # The step was shorter than the check of its snapshot.
+            with self._clock.blocked(self._watch):
+                self.voting.result()
         vote = self.voting.result() if self.voting else None
         UPDATES.cancel(self.before_update)
         self._guard.raise_if_refused()
@@ -204,8 +214,8 @@ class Snapshots:
         is_wanted = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
-            self.last_step, is_crowded = step, memory.slots.are_being_made
-            with self._clock.snapshot() as self._watch:
+            self.last_step, self._watch, is_crowded = step, Stopwatch(), memory.slots.are_being_made
+            with self._clock.blocked(self._watch):
                 check, numbers = self._begin_copy(step, state, own)
                 if not self._is_overlapped():
                     check = self._publish(check, numbers)
@@ -221,6 +231,7 @@ class Snapshots:
 
         def finish() -> Vote:
             gpu.allow_calls_during_capture()
+            self._clock.keep()
             asking = own._replace(asks=own.asks or bool(gradient.result()))
             checked = self._publish(check, numbers) if is_left else check
             vote = self._vote(step, follower.vote(step, asking) if follower else asking, checked, groups)
@@ -260,7 +271,6 @@ class Snapshots:
         if self._pacing.is_provisional and not self._pacing.is_reported and not self.memory.slots.are_being_made:
             self._pacing.is_asked = True
         plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self.memory.outlives and not has_failed())
-        self._clock.keep()
         asks, self._asks = self._asks and not has_snapshot, False
         own = own._replace(asks=asks, microseconds=int(1e6 * self._pacing.own_cost))
         return own if self._rank else own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot)
@@ -288,7 +298,12 @@ class Snapshots:
 
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self.memory
-        if self._disk and memory.outlives and pacing.own_cost and not pacing.has_probed:
+        if (
+            self._disk
+            and memory.outlives
+            and pacing.own_cost
+            and not (pacing.has_probed or memory.slots.are_being_made)
+        ):
             pacing.has_probed = True
             self._disk.measure_speed(memory.share)
         if pacing.is_reported or not (
@@ -306,8 +321,14 @@ class Snapshots:
         packed = None
         if state and memory.has_room:
             with contained():
-                stable, packed = stable_entries(state.state), Packed(state.for_snapshot())
-                trained = trained_tensors(state.state)
+                try:
+                    stable, packed = stable_entries(state.state), Packed(state.for_snapshot())
+                    trained = trained_tensors(state.state)
+                except torch.OutOfMemoryError:
+                    tell_user(
+                        "a snapshot is skipped, because a state_dict() has run out of GPU memory. While that lasts, "
+                        "a failure repeats more steps, and no checkpoint is written"
+                    )
         if packed is not None and trained is not None:
             numbers = packed.numbers_of(trained[0] | trained[1]) if guard.is_on else {}
             # The search for a bad step can't do without this very snapshot.

@@ -18,7 +18,7 @@ from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
 from seamark._worker.drill_stage import follows_drill
 from seamark._worker.host_memory import HostMemory
-from seamark._worker.state_settings import Overhead
+from seamark._worker.state_settings import Overhead, StateSettings
 from seamark._worker.steps import STEPS
 
 
@@ -70,7 +70,7 @@ class StepClock:
         self._area = area = memory.area(f"pacing {own_rank()}") if memory else None
         header = area.read_header() if area else b""
         self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
-        self.pacing.share = share
+        self.pacing.share, self.pacing.max_interval = share, StateSettings.read().max_interval
         self.watches: deque[Stopwatch] = deque()
         self._in_snapshot = 0.0
         self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
@@ -104,11 +104,11 @@ class StepClock:
         self._in_snapshot = 0.0
 
     @contextlib.contextmanager
-    def snapshot(self) -> Iterator[Stopwatch]:
-        """Times the blocking part of a snapshot, which runs before the step."""
-        began, watch = perf_counter(), Stopwatch()
+    def blocked(self, watch: Stopwatch) -> Iterator[None]:
+        """Times a part of a snapshot that runs between two steps."""
+        began = perf_counter()
         with watch.running():
-            yield watch
+            yield
         self._in_snapshot += perf_counter() - began
 
     def keep(self) -> None:

@@ -37,7 +37,7 @@ from seamark._engine.trainings import OpenTraining
 from seamark._objects.store import StoreError
 from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
-from seamark._state.schema import PackedState, Shard, metadata
+from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
 from seamark._storage.disk.object_directory import open_directory
@@ -54,7 +54,7 @@ from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import abort_job, report_save, report_training, tell_user
-from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, preempted
+from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.running_calls import watched
 from seamark._worker.state_settings import Overhead, StateSettings
 from seamark._worker.steps import STEPS
@@ -120,6 +120,7 @@ class TrainingRun:
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
+        self._has_announced = False
         self.probe: SigtermProbe | None = None
         self.has_records = False
         self.may_go_back, self.is_of_parent = True, False
@@ -132,10 +133,12 @@ class TrainingRun:
 
         ``entry`` names the function that the script called, for use in messages.
         """
-        call, kept = self.call, StateSettings.read().kept_saves
+        settings = StateSettings.read()
+        call, kept = self.call, settings.kept_saves
         # A new training frees the memory of those that have ended.
         write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
+        self._saves_plainly = settings.plain_save_at_sigterm
         self._directory = open_directory(self.training.directory, kept) if self.training.directory else None
         call.begin_training(self.training.number)
         if own_rank() == 0:
@@ -203,7 +206,7 @@ class TrainingRun:
         self.guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
         clock, STEPS.is_observed = StepClock(max_overhead, self.training.memory), True
         self._pacing = pacing = clock.pacing
-        self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds)
+        self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds, pacing.longest)
         own = weakref.proxy(self)
         self.snapshots = Snapshots(
             self.call, self._memory, self._disk, self.guard, clock, lambda: own.step if own.is_in_step else None
@@ -225,10 +228,15 @@ class TrainingRun:
         self.call.state_source = found.source if found else "disk" if loaded_step else "new"
         self.call.restored_step, self.call.stepped_at = self.step, self.training.stepped_at
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
-        saved = metadata(found.state).get("failures", ()) if found and isinstance(found.state, dict) else ()
+        saved = metadata(found.state) if found and isinstance(found.state, dict) else Metadata()
         # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
         is_last_save = found is not None and found.is_snapshot and found.source == "disk"
-        clock.count_restart(saved, "memory" if is_last_save else self.call.state_source)
+        clock.count_restart(saved.get("failures", ()), "memory" if is_last_save else self.call.state_source)
+        if found:
+            pacing.resume(saved.get("pacing"))
+            # A state from anywhere else has to become a snapshot again, and to reach another host.
+            if on_all_ranks(found.source == "memory" and pacing.has_settled):
+                self.snapshots.begin_without_snapshot()
         self.call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
@@ -494,10 +502,20 @@ class TrainingRun:
         with self.call.fence.atomic():
             return SigtermProbe(seconds, on_all_ranks=is_everywhere) if probes else None
 
+    def _hands_over(self) -> bool:
+        """Returns whether the state after SIGTERM is saved only as an emergency checkpoint.
+
+        That is the faster format, and its writer runs in any case. A small state on a disk takes no time to write
+        again, in the format that ``torch.load`` reads.
+        """
+        if self._directory is None or not self._memory.outlives:
+            return False
+        return self._directory.has_manifests or (self._memory.is_large and not self._saves_plainly)
+
     def _leave_to_last_save(self, state: TrackedState) -> str | None:
-        if not (self._disk and self._directory and self._directory.has_manifests and self._memory.outlives):
+        if not (self._disk and on_all_ranks(self._hands_over() and has_sigterm())):
             return None
-        # The upload that was cancelled may have had the last free slot.
+        # The write that was cancelled may have had the last free slot.
         self._secure(state)
         return self._disk.leave_to_last_save(self.step) if on_all_ranks(bool(self._memory.view(self.step))) else None
 
@@ -527,13 +545,15 @@ class TrainingRun:
     def _take_snapshot(self, state: TrackedState) -> None:
         note_debugger_quit(False)
         state.before_snapshot()
-        state.failures = self._pacing.failures._replace(is_stopped=False)
+        state.failures, state.pacing = self._pacing.failures._replace(is_stopped=False), self._pacing.for_next_job
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
         is_hidden |= _is_in_doubt()
         if vote.leaves and not on_all_ranks(not _is_in_doubt()):
             cause = "Ctrl-C" if is_job_interrupted() else "an internal error"
             self._exit_at_sigterm(self.step, f"the last snapshot is from before {cause}")
         elif vote.leaves and on_all_ranks(not is_hidden):
+            if self._disk and self._has_announced and has_got_sigterm():
+                self._disk.announce_last_snapshot(self.step)
             self.check(state)
             self.stop(state, has_next_step=True)
             return
@@ -547,12 +567,15 @@ class TrainingRun:
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
         self.snapshots.take(self.step, None if is_hidden else state, self._unread)
         self.snapshots.let_optimizers_wait()
+        if self._disk and not self._has_announced and self._memory.copy and self._hands_over():
+            self._has_announced = True
+            self._disk.announce_last_snapshot()
 
     def _own_vote(self) -> Vote:
         is_due = False
         if self._disk and self._schedule:
             self._disk.report_if_slower(patience(self._schedule))
-            interval = self._pacing.failures.between_saves(self._disk.last_seconds)
+            interval = self._pacing.failures.between_saves(self._disk.last_seconds, self._pacing.longest)
             fixed = self._schedule.seconds if isinstance(self._schedule, EverySeconds) else math.inf
             self.snapshots.next_save_at = self._disk.began + (interval if fixed is None else fixed)
             # A snapshot that comes anyway is saved a little early, which spares another one.

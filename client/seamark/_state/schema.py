@@ -165,6 +165,8 @@ class Metadata(TypedDict, total=False):
     """The sketches of the same tensors (``last_bits.py``)."""
     failures: tuple[Any, ...]
     """The fields of ``Failures``, by which a later job chooses its intervals."""
+    pacing: tuple[float, float]
+    """The cost of a snapshot and the remaining credit in seconds, with which a later job begins (``pacing.py``)."""
     trace: str
     """The id of the run in the traces by which a resume is checked (``_storage/traces.py``)."""
     longest_pause: float

@@ -174,7 +174,7 @@ class TrackedState(LoopState):
         if positions := endless.positions():
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
-        packed |= entries(longest_pause=PAUSES.longest, trace=self.trace)
+        packed |= entries(pacing=self.pacing, longest_pause=PAUSES.longest, trace=self.trace)
         if self.setup.described:
             packed |= entries(setup=self.setup.described)
         if self.recorded_loss:

@@ -2,6 +2,7 @@
 
 Each host's fork server runs this module as a program. It needs only host memory, so the ranks may be dead, hung or
 evaluating. It starts writing immediately, and checks again when stdin closes, which signals that the ranks have exited.
+If the ranks are about to hand over a final snapshot, it waits briefly for that, so that the state is written only once.
 It does not import torch, which would take seconds.
 
 The hosts don't communicate. Each writes its share of the latest step and watches the directory for the other shares. If
@@ -29,15 +30,15 @@ from seamark._storage.disk.snapshot_places import InFolder, InStore
 from seamark._storage.last_save_outputs import send_outputs
 from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, UPLOADER, SaveOrder
+from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
 from seamark._storage.traces import COPY, OWN, traces_in, write_traces
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
 from seamark._worker.notices import print_line, report_last_save, report_save
 
 PATIENCE = 5.0
 """Seconds without write progress from other hosts after which this host stops waiting for them."""
-RANKS_STOP_WITHIN = 2.0
-"""Seconds that an upload waits for the ranks' final snapshot."""
+RANKS_STOP_WITHIN, LONGEST_WAIT = 2.0, 5.0
+"""Seconds that the writer waits for the ranks' final snapshot: after their latest step, and in all."""
 
 
 class LastSave:
@@ -179,20 +180,29 @@ def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False
     return has_no_error
 
 
-def upload_for_ranks(training: HostMemory) -> None:
-    """Uploads the ranks' final snapshot on their behalf, and runs until they exit.
+def stop_waiting_at(began: float, finished_at: float, *, are_stopping: bool) -> float:
+    """Returns the time at which the writer saves an older snapshot, because the ranks' final one is late.
 
-    If they are slow to stop, an older snapshot is uploaded first.
+    Ranks that make steps notice SIGTERM soon. Ranks that have made none for a while are evaluating, or hang.
     """
-    uploaded, hurry_at = -1, time.monotonic() + RANKS_STOP_WITHIN
+    return min(began + LONGEST_WAIT, math.inf if are_stopping else finished_at + RANKS_STOP_WITHIN)
+
+
+def save_for_ranks(training: HostMemory) -> None:
+    """Saves the ranks' final snapshot on their behalf, and runs until they exit.
+
+    If they are slow to stop, an older snapshot is saved first.
+    """
+    saved, began, has_begun = PROMISED, time.monotonic(), False
     with (area := training.area(UPLOADER)).held():
         while not select.select([sys.stdin], [], [], LOOK_EVERY)[0] and (order := SaveOrder.read(training)):
-            handed = max(map(int, training.headers(HANDED_OVER)), default=-1)
-            is_final = handed != uploaded and handed == max(order.good, default=(-1,))[0]
-            if is_final or time.monotonic() > hurry_at:
+            handed = max(map(int, training.headers(HANDED_OVER)), default=PROMISED)
+            is_final = handed != saved and handed == max(order.good, default=(PROMISED,))[0]
+            is_late = time.monotonic() > stop_waiting_at(began, order.finished_at, are_stopping=handed != PROMISED)
+            if is_final or (is_late and not has_begun):
                 (save := LastSave(training, order)).run(ranks_have_ended=False)
-                uploaded, hurry_at = handed if is_final else uploaded, math.inf
-                area.write_header(b"%d %s" % (uploaded, save.error.encode(errors="replace")))
+                saved, has_begun = handed if is_final else saved, True
+                area.write_header(b"%d %s" % (saved, save.error.encode(errors="replace")))
 
 
 def main() -> int:
@@ -210,8 +220,8 @@ def main() -> int:
         if "--waiting" in sys.argv:
             # The job waits for a lost host, so its ranks take no further snapshot.
             save_all(memory, ranks_have_ended=True)
-        elif (order := SaveOrder.read(latest)) and store_at(order.directory):
-            upload_for_ranks(latest)
+        elif (order := SaveOrder.read(latest)) and (store_at(order.directory) or latest.headers(HANDED_OVER)):
+            save_for_ranks(latest)
         else:
             save_all(memory, ranks_have_ended=False)
     sys.stdin.buffer.read()

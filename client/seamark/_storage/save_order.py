@@ -20,10 +20,12 @@ from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
 """Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""
 ACCESS, HANDED_OVER, UPLOADER = "access to the bucket ", "step for the last save ", "uploader"
-"""Names of the areas used for buckets.
+"""Names of the areas used when the ranks leave their final snapshot to the emergency checkpoint writer.
 
-The emergency checkpoint writer holds `UPLOADER` while it runs, and writes its results there.
+`HANDED_OVER` has the step of that snapshot, or `PROMISED` until then. The writer holds `UPLOADER` while it runs, and
+writes its results there.
 """
+PROMISED = -1
 UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 
 
@@ -53,6 +55,7 @@ class SaveOrder(NamedTuple):
         good: the snapshots that all ranks have taken and checked.
         on_disk: the newest step that is known to be complete there.
         finished: the steps that are done.
+        finished_at: when the latest of them ended, by the host's monotonic clock.
     """
 
     directory: str
@@ -61,6 +64,7 @@ class SaveOrder(NamedTuple):
     good: set[Version]
     on_disk: int
     finished: int
+    finished_at: float = 0.0
 
     @classmethod
     def read(cls, memory: HostMemory) -> SaveOrder | None:
@@ -70,8 +74,9 @@ class SaveOrder(NamedTuple):
         directory, reported, job = os.fsdecode(orders[0]).split("\0")
         good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
         on_disk = max(map(int, memory.headers(ON_DISK)), default=0)
-        finished = max((Finished.decode(header).steps for header in memory.headers(FINISHED)), default=0)
-        return cls(directory, reported, job, good, on_disk, finished)
+        finished = [Finished(), *map(Finished.decode, memory.headers(FINISHED))]
+        steps, at = max(each.steps for each in finished), max(each.at or 0.0 for each in finished)
+        return cls(directory, reported, job, good, on_disk, steps, at)
 
 
 class SaveNotes:
@@ -103,9 +108,15 @@ class SaveNotes:
                 with area.held():
                     pass
 
-    def hand_over(self, step: int) -> bool:
-        """Marks the snapshot of ``step`` as final. Returns whether an emergency checkpoint writer runs on this host."""
+    def hand_over(self, step: int) -> None:
+        """Records that this rank stops, and that its snapshot of ``step`` will be the final one.
+
+        With `PROMISED`, it only records that this will happen after SIGTERM.
+        """
         self._write(HANDED_OVER, b"%d" % step)
+
+    def has_writer(self) -> bool:
+        """Returns whether an emergency checkpoint writer runs on this host, or starts within a few seconds."""
         end = time.monotonic() + UPLOADER_STARTS_WITHIN
         while self._memory and time.monotonic() < end:
             if self._memory.area(UPLOADER).is_held():
@@ -114,7 +125,7 @@ class SaveNotes:
         return False
 
     def wait_for_result(self, step: int) -> str:
-        """Waits until the emergency checkpoint writer has uploaded this host's share of ``step``.
+        """Waits until the emergency checkpoint writer has saved this host's share of ``step``.
 
         Returns its error message, or an empty string.
         """

@@ -30,6 +30,12 @@ compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get
 """Returns a truthy value inside a ``torch.compile`` function, including the parts that are not traced."""
 
 
+@never_compiled
+def _call_outside_compiler(function: Callable[[Any], object], argument: Any) -> None:
+    """Saves decorating each function anew, which would slow down every recorded step."""
+    function(argument)
+
+
 class BackwardHook:
     """Calls ``function`` with the root tensors before each ``backward`` or ``autograd.grad``, while `is_enabled`.
 
@@ -46,7 +52,7 @@ class BackwardHook:
 
     def __init__(self, function: Callable[[Any], object], *, only_losses: bool = False) -> None:
         self.is_enabled, self._only_losses = True, only_losses
-        self._function = never_compiled(function) if only_losses else function
+        self._function = functools.partial(_call_outside_compiler, function) if only_losses else function
         BackwardHook._hooks += (self,)
         if BackwardHook._installed is None:
             BackwardHook._install()

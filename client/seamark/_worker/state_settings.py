@@ -14,9 +14,11 @@ from seamark._base.environment import (
     DEFAULT_SAVE_TIMEOUT,
     KEEP_HOURS,
     KEPT_SAVES,
+    MAX_INTERVAL,
     MAX_OVERHEAD,
     MIRROR_EVERY,
     MIRROR_INTERFACE,
+    PLAIN_SAVE_AT_SIGTERM,
     PROBE_AT_SIGTERM,
     SAVE_EVERY,
     SAVE_TIMEOUT,
@@ -41,6 +43,8 @@ class StateSettings(NamedTuple):
         keep_hours: if set, one additional checkpoint is kept for each period of this many hours.
         bucket_timeout: seconds for which a request to an unreachable bucket is retried.
         probe_at_sigterm: whether a rank that has saved after SIGTERM runs on to its next backward pass.
+        max_interval: the limit in seconds of the intervals that Seamark derives for snapshots, copies and checkpoints.
+        plain_save_at_sigterm: whether the ranks write an ordinary checkpoint after SIGTERM, even of a large state.
     """
 
     max_overhead: Overhead = "auto"
@@ -52,6 +56,8 @@ class StateSettings(NamedTuple):
     keep_hours: float | None = None
     bucket_timeout: float = DEFAULT_BUCKET_TIMEOUT
     probe_at_sigterm: bool = True
+    max_interval: float = 1800.0
+    plain_save_at_sigterm: bool = False
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
@@ -85,6 +91,13 @@ def _seconds(text: str) -> float:
         if (seconds := math.inf if text.lower() == "never" else float(text)) >= 0:
             return seconds
     raise ValueError("is not a number of seconds: set it to 0 or more, such as 60, or to never")
+
+
+def _limit(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < (seconds := float(text)) < math.inf:
+            return seconds
+    raise ValueError("is not a number of seconds: set it to more than 0, such as 300")
 
 
 def _hours(text: str) -> float:
@@ -123,4 +136,6 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     SAVE_TIMEOUT: parse_save_timeout,
     BUCKET_TIMEOUT: parse_bucket_timeout,
     PROBE_AT_SIGTERM: _switch,
+    MAX_INTERVAL: _limit,
+    PLAIN_SAVE_AT_SIGTERM: _switch,
 }

@@ -32,6 +32,8 @@ from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 
 FOLLOWED_STEPS = 16
 """The number of steps that are recorded after each snapshot. Later, it is one step after each vote."""
+SAMPLE_EVERY = 10.0
+"""The seconds between two records once a resume has all that it compares. These only show the course of the loss."""
 REPORT_EVERY, REPORTED_LOSSES = 5.0, 32
 """The seconds between two reports of rank 0's losses, and the most losses in one."""
 HOLD = "the verdict is not known yet"
@@ -64,7 +66,7 @@ class ResumeChecker:
         self._why_not = ""
         self._is_pending = self._is_unsent = False
         self._after_vote, self._reported_step = -1, run.step - 1
-        self._reported_at = time.monotonic()
+        self._reported_at = self._recorded_at = time.monotonic()
         self._writer: Background[None] | None = None
         self._stops = STOP_IF_DIFFERENT in os.environ
         SUSPECTS.lost, STEPS.is_traced = (), True
@@ -100,7 +102,8 @@ class ResumeChecker:
         """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
         is_due = self._next_recorded(step) == step
         # The duties run in the step after a vote in any case.
-        self._after_vote = step + 1 if self._snapshots.voted_at == step else -1
+        self._recorded_at = time.monotonic() if is_due else self._recorded_at
+        self._after_vote = step + 1 if self._snapshots.voted_at == step and self._wants_record() else -1
         with contained():
             self._recorder.end()
             if self._run.saved_step != self._resumed_from:
@@ -113,6 +116,11 @@ class ResumeChecker:
         # A step's batch is fetched before the step begins.
         STEPS.is_traced = is_due or upcoming == step + 1 or STEPS.is_observed
         return step + 1 if STEPS.is_traced else upcoming - 1
+
+    def _wants_record(self) -> bool:
+        first = self._run.latest_snapshot
+        is_enough = sum(step >= first for step in self._records) >= MOST_COMPARED
+        return not is_enough or time.monotonic() > self._recorded_at + SAMPLE_EVERY
 
     def _next_recorded(self, step: int) -> int:
         if step < self._run.latest_snapshot + FOLLOWED_STEPS:

@@ -28,7 +28,7 @@ from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, OutputSender, Storage, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
-from seamark._storage.save_order import SaveNotes
+from seamark._storage.save_order import PROMISED, SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, on_all_ranks, own_rank
@@ -164,20 +164,28 @@ class DiskStorage(Storage):
             with self._call.saving():
                 self._notes.wait_for_writer()
 
+    def announce_last_snapshot(self, step: int = PROMISED) -> None:
+        """Has the emergency checkpoint writer wait briefly for the snapshot that the ranks take after SIGTERM.
+
+        Call it once without ``step``, and again when that is known.
+        """
+        self._notes.hand_over(step)
+
     def leave_to_last_save(self, step: int) -> str | None:
-        """Delegates the upload of ``step`` to the emergency checkpoint writers, so that it is uploaded only once.
+        """Leaves the snapshot of ``step`` to the emergency checkpoint writers, so that it is written only once.
 
         Returns:
             Why the step is not saved, or an empty text. None if the ranks have to write it themselves.
         """
-        if not self._directory.has_manifests or not on_all_ranks(has_sigterm()):
-            return None
+        self._notes.hand_over(step)
         with self._call.saving():
-            if not on_all_ranks(self._notes.hand_over(step)):
+            if not on_all_ranks(self._notes.has_writer()):
                 return None
             with writing():
-                error = self._notes.wait_for_result(step)
-            return next(filter(None, gather(error)), "")
+                own = self._notes.wait_for_result(step)
+            error = next(filter(None, gather(own)), "")
+        # Unlike the writer, the ranks can make room on a full disk.
+        return None if error and not self._directory.has_manifests else error
 
     def measure_speed(self, share: int) -> None:
         """Warns if an emergency checkpoint would exceed the save timeout.

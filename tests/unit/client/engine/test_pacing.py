@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from seamark._engine.intervals import Failures
+from seamark._engine.intervals import Failures, longest_interval
 from seamark._engine.pacing import REPORT_AFTER, Pacing, StepPlan, Stretch
 
 
@@ -31,8 +31,37 @@ def distances(steps):
 
 def test_a_calm_job_gets_ever_rarer_snapshots_after_its_credit():
     gaps = distances(simulate(10_000, seconds=lambda _: 10.0)[2])
-    assert (gaps[:4], gaps[-1]) == ([1] * 4, 29)
+    assert (gaps[:4], gaps[-1]) == ([1] * 4, 32)
     assert gaps == sorted(gaps)
+
+
+@pytest.mark.parametrize(
+    ("hours", "setting", "longest"), [(0, 1800, 300), (4, 1800, 300), (12, 1800, 900), (99, 1800, 1800), (99, 300, 300)]
+)
+def test_the_limit_of_the_intervals_grows_with_the_age_of_the_job(hours, setting, longest):
+    pacing = Pacing("auto")
+    pacing.max_interval, pacing.mean_cost, pacing.failures = setting, 60.0, Failures(seconds=1e7)
+    pacing.add_stretch(0, Stretch(1, 3600.0 * hours, 0.0), None)
+    assert (pacing.longest, pacing.interval) == pytest.approx((longest, 0.95 * longest))
+    assert pacing.failures.between_saves(600.0, pacing.longest) == pytest.approx(longest)
+
+
+@pytest.mark.parametrize(("cost", "percent"), [(0.5, 0.1), (5.0, 0.4)])
+def test_a_calm_month_loses_little(cost, percent):
+    month, trained, lost, failures = 30 * 86400.0, 0.0, 0.0, Failures()
+    while trained < month:
+        interval = failures._replace(seconds=trained).between_snapshots(cost, 0.95 * longest_interval(trained, 1800))
+        # One failure in the month repeats half of an interval, whenever it comes.
+        trained, lost = trained + interval, lost + cost + interval / month * interval / 2
+    assert 100 * lost / month < percent
+
+
+def test_a_later_job_continues_with_the_cost_and_the_credit():
+    earlier, later = simulate(100)[0], Pacing("auto")
+    later.resume(earlier.for_next_job)
+    later.add_stretch(100, Stretch(1, 0.1, 0.0), None)
+    assert (later.cost, later.has_settled) == (0.5, True)
+    assert later.plan(100, has_snapshot=True).snapshot > 300
 
 
 def test_each_kind_of_failure_shortens_the_intervals_that_it_needs():

@@ -118,5 +118,6 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
     assert way <= {call[:2] for call in calls}
     # The file's writer asks where each tensor is in the slot, and at the end whether the slot is still unchanged.
     upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}
-    # The optimizer hook calls those who have subscribed to it.
-    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", "Recorder.before_update"}
+    # The hooks of the optimizer and of the backward pass call those who have subscribed to them.
+    subscribers = {"Recorder.before_update", "Recorder.begin.<locals>.<lambda>"}
+    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", *subscribers}

@@ -16,6 +16,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._engine import pacing
 from seamark._engine.resume_check import check
 from seamark._storage import traces
+from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._worker import preemption
 from support.one_rank import Diary, end_job, new_process
 from support.recorded_steps import added_compilations
@@ -33,6 +34,7 @@ def verdicts(memory, monkeypatch):
     diary = Diary()
     monkeypatch.setattr(check, "report_verdict", diary.append)
     monkeypatch.setattr(pacing, "CREDIT", 0.0)
+    monkeypatch.setattr(check.SUSPECTS, "possible", ())
     new_process()
     return diary.read
 
@@ -81,6 +83,27 @@ def test_each_source_is_checked(verdicts, tmp_path, source, hidden, outcome):
     (verdict,) = verdicts()
     assert (verdict.outcome, verdict.source) == (outcome, "memory" if source == "memory" else "disk")
     assert hidden or verdict.compared == (1 if source == "SIGTERM" else 12 - verdict.resumed_from)
+
+
+def test_a_resume_from_memory_takes_no_snapshot_before_the_failed_step(verdicts, tmp_path, monkeypatch):
+    fail(tmp_path, step=30)
+    steps, begin_copy = [], MemoryStorage.begin_copy
+    monkeypatch.setattr(
+        MemoryStorage,
+        "begin_copy",
+        lambda own, *given, **named: steps.append(given[0]) or begin_copy(own, *given, **named),
+    )
+    train(tmp_path)
+    assert (steps[0], verdicts()[0].outcome) == (30, "identical")
+
+
+def test_steps_that_no_resume_compares_are_rarely_recorded(verdicts, tmp_path, monkeypatch):
+    steps, begin = [], check.Recorder.begin
+    monkeypatch.setattr(check.Recorder, "begin", lambda own, step: steps.append(step) or begin(own, step))
+    monkeypatch.setattr(pacing, "VOTE_EVERY", 0.0)
+    monkeypatch.setattr(check, "SAMPLE_EVERY", 1e6)
+    train(tmp_path, steps=100)
+    assert 32 <= len(steps) <= 40
 
 
 def test_the_probe_after_sigterm_changes_no_weight(verdicts, tmp_path):

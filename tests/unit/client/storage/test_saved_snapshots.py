@@ -200,3 +200,10 @@ def test_a_step_is_saved_if_any_host_knows_that_it_is_good(hosts, known_on, newe
 def test_without_one_host_the_others_save_the_step_of_which_they_have_a_copy(hosts):
     hosts.snapshot(2)
     assert hosts.complete_after_saves_on(0, 2) == [1]
+
+
+@pytest.mark.parametrize(
+    ("finished_at", "are_stopping", "until"), [(40, False, 42), (101, False, 103), (104, False, 105), (40, True, 105)]
+)
+def test_the_writer_waits_briefly_and_only_for_ranks_that_make_steps_or_stop(finished_at, are_stopping, until):
+    assert last_save.stop_waiting_at(100, finished_at, are_stopping=are_stopping) == until
