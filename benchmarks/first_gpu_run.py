@@ -259,7 +259,7 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
     tables = [whole_run.described(workload, systems, errors)]
     if not errors:
         speeds = Speeds(gpus["gpu_memory"], gpus["to_host"], ranks * state / speed)
-        tables.append(comparison(state, speeds, systems["seamark"], systems["dcp"]))
+        tables.append(comparison(state, speeds, systems["seamark"][0], systems["dcp"][0]))
     click.echo("\n" + "\n\n".join(tables))
     # With these, the tables can be made again: whole_run.py --redraw.
     samples = json.dumps({"workloads": [workload]}, separators=(",", ":"))

@@ -8,29 +8,34 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from statistics import fmean
+from dataclasses import dataclass
+from statistics import fmean, median
 from typing import NamedTuple
 
-from harness.intervals import estimate
-from seamark._engine.intervals import best_interval
+from seamark._engine.intervals import best_interval, longest_interval
+from seamark._worker.state_settings import StateSettings
 
 HOUR, DAY = 3600.0, 86400.0
 RAREST, DENSEST = 30 * DAY, 600.0
 BETWEEN_FAULTS = [RAREST * (DENSEST / RAREST) ** (index / 200) for index in range(201)]
-KINDS = ("kill", "hang", "preemption", "lost host")
+KINDS = ("lost host", "preemption", "hang", "kill")
+"""In the order of a run. The first ends the job that has frequent checkpoints."""
 KILLS = {"kill": 1.0}
-MIX = {"kill": 0.25, "hang": 0.3, "preemption": 0.3, "lost host": 0.15}
+MIX = {"kill": 0.45, "hang": 0.1, "preemption": 0.3, "lost host": 0.15}
 """benchmarks/methods.md says where these shares come from."""
 TIMEOUT_AS_RUN, DEFAULT_TIMEOUT, SHORT_TIMEOUT = 10.0, 600.0, 60.0
 """Seconds until a blocked rank is restarted: as measured, by default with Seamark and with NCCL, and if shortened."""
+USUAL_INTERVAL = 1800.0
+"""Seconds between two blocking saves of a script that nobody has tuned."""
+SNAPSHOT_CPU = 0.01
+"""A step that takes so many seconds of CPU time more than the median has a snapshot."""
 
 
 @dataclass(frozen=True)
 class Plan:
     """The phases of a run, in steps. `steady` and `after_kill` are multiples of the `interval` of saves.
 
-    A run has the first `faults` of the `KINDS`, one after the other.
+    A run has the last `faults` of the `KINDS`, one after the other.
     """
 
     interval: int
@@ -48,6 +53,11 @@ class Plan:
     def kills(self) -> list[int]:
         """The steps with a fault."""
         return list(range(self.warm_up + self.steady, self.steps, self.after_kill))
+
+    @property
+    def kinds(self) -> dict[int, str]:
+        """The kind of each fault, by its step."""
+        return dict(zip(self.kills, KINDS[len(KINDS) - self.faults :], strict=True))
 
     def times(self, factor: int) -> Plan:
         """With longer phases, and as many faults."""
@@ -87,12 +97,13 @@ class Cycle(NamedTuple):
 
 @dataclass(frozen=True)
 class Costs:
-    """What the runs of a system have measured.
+    """What one run of a system has measured.
 
     Attributes:
         step: without protection.
         faults: by kind. The pause of a hang is without its timeout.
         is_peer: whether it has one interval, which is the best for each rate. Seamark follows its own rule.
+        is_tuned: False for a peer that keeps `USUAL_INTERVAL`, and does not save at SIGTERM.
     """
 
     step: float
@@ -100,6 +111,7 @@ class Costs:
     faults: Mapping[str, Kill]
     is_peer: bool
     timeout: float = 0.0
+    is_tuned: bool = True
 
     @property
     def mean(self) -> Cycle:
@@ -109,36 +121,55 @@ class Costs:
     def intervals(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> tuple[float, float]:
         """The seconds between two copies, and between two writes, in a long run."""
         _, copy, write = self.mean
-        # All systems save at SIGTERM, so a preemption repeats nothing.
-        between_rollbacks = between_faults / max(1 - mix.get("preemption", 0.0), 1e-9)
+        if not self.is_tuned:
+            return USUAL_INTERVAL, USUAL_INTERVAL
+        preemptions, lost_hosts = mix.get("preemption", 0.0), mix.get("lost host", 1e-9)
+        # A tuned system saves at SIGTERM, so a preemption repeats nothing.
+        between_rollbacks = between_faults / max(1 - preemptions, 1e-9)
         if self.is_peer:
             return (max(self.step, math.sqrt(2 * (copy + write) * between_rollbacks)),) * 2
-        saves = best_interval(max(write, 1.0), between_faults / mix.get("lost host", 1e-9))
-        return max(self.step, min(best_interval(copy, between_rollbacks), saves)), saves
+        # Each of these two faults starts a new job, and the limit depends on a job's age. This is its mean age.
+        longest = longest_interval(between_faults / (preemptions + lost_hosts) / 2, StateSettings().max_interval)
+        saves = best_interval(max(write, 1.0), between_faults / lost_hosts, longest)
+        return max(self.step, best_interval(copy, between_rollbacks, saves)), saves
 
     def lost(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> float:
         """The share of the time that a long run loses."""
         (constant, copy, write), (copies, writes) = self.mean, self.intervals(between_faults, mix)
-        again = {"kill": copies / 2, "hang": self.timeout + copies / 2, "preemption": 0.0, "lost host": writes / 2}
+        again = {"kill": copies / 2, "hang": self.timeout + copies / 2, "lost host": writes / 2}
+        again["preemption"] = 0.0 if self.is_tuned else writes / 2
         fault = sum(
             share * (max(0.0, self.faults[kind].pause) + max(0.0, self.faults[kind].afterwards) + again[kind])
             for kind, share in mix.items()
         )
         return constant + copy / copies + write / writes + fault / between_faults
 
-    def noise(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> float:
-        """Half of the 95 % interval of `lost`, from the differences between the cycles."""
-        copies, writes = self.intervals(between_faults, mix)
-        found = estimate([constant + copy / copies + write / writes for constant, copy, write in self.cycles])
-        return found.high - found.value
 
-    def joined(self, other: Costs) -> Costs:
-        """With the cycles of a further run."""
-        return replace(self, cycles=[*self.cycles, *other.cycles])
+def cpu_per_step(by_rank: Sequence[Sequence[Sequence[float]]]) -> tuple[float, float]:
+    """The mean CPU seconds of a step without a snapshot: in a rank's main thread, and in its other threads.
+
+    The argument has the CPU clocks of the main thread and of the process after each step.
+    """
+    steps = [[(b[0] - a[0], b[1] - a[1]) for a, b in itertools.pairwise(clocks)] for clocks in by_rank]
+    usual = median(whole for of_rank in steps for _, whole in of_rank)
+    # The other threads may still be checking a snapshot in the steps after it.
+    calm = [each for of_rank in steps for each in of_rank if each[1] < usual + SNAPSHOT_CPU]
+    return fmean(main for main, _ in calm), fmean(whole - main for main, whole in calm)
 
 
-def costs(plan: Plan, plain: Sequence[Step], run: Sequence[Step], *, is_peer: bool) -> Costs:
-    """Compares a run with the one without protection."""
+def costs(
+    plan: Plan,
+    plain: Sequence[Step],
+    run: Sequence[Step],
+    *,
+    is_peer: bool,
+    is_tuned: bool = True,
+    in_each_step: float | None = None,
+) -> Costs:
+    """Compares a run with the one without protection.
+
+    ``in_each_step`` is the seconds that a step without a snapshot loses, if a more precise method has measured them.
+    """
     phase = slice(plan.warm_up, plan.warm_up + plan.steady)
     step = fmean(each.seconds for each in plain[phase])
     # The work of a step shows how fast the machine was just then.
@@ -147,16 +178,16 @@ def costs(plan: Plan, plain: Sequence[Step], run: Sequence[Step], *, is_peer: bo
     cycles = list(_cycles(excess[phase], plan.interval, step))
     usual = fmean(constant * step + (copy + write) / plan.interval for constant, copy, write in cycles)
     faults, numbers = {}, [each.number for each in run]
-    for kind, failed in zip(KINDS, plan.kills, strict=False):
+    for failed, kind in plan.kinds.items():
         # These are first times. After SIGTERM, a system may make further steps before it stops.
         first, end = numbers.index(failed - 1) + 1, numbers.index(failed + plan.after_kill - 1) + 1
         pause = max(excess[first:end])
         afterwards = sum(excess[first:end]) - pause - usual * (end - first)
         faults[kind] = Kill(pause - TIMEOUT_AS_RUN * (kind == "hang"), end - first - plan.after_kill, afterwards)
-    if is_peer:
-        # A peer does nothing between its saves, so what these steps show is noise.
-        cycles = [cycle._replace(constant=0.0) for cycle in cycles]
-    return Costs(step, cycles, faults, is_peer, DEFAULT_TIMEOUT)
+    # A peer does nothing between its saves, so what these steps show is noise.
+    if (known := 0.0 if is_peer else in_each_step) is not None:
+        cycles = [cycle._replace(constant=known / step) for cycle in cycles]
+    return Costs(step, cycles, faults, is_peer, DEFAULT_TIMEOUT, is_tuned)
 
 
 def _cycles(excess: Sequence[float], interval: int, step: float) -> Iterator[Cycle]:

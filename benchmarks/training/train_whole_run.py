@@ -229,6 +229,34 @@ def with_lm_resiliency() -> Iterator[int]:
     handle.close()
 
 
+def with_torch_save() -> Iterator[int]:
+    def complete() -> list[int]:
+        steps = [int(path.parent.name) for path in CHECKPOINTS.glob("*/*.pt")]
+        return sorted({step for step in steps if steps.count(step) == ranks})
+
+    if first := max(complete(), default=0):
+        saved = torch.load(CHECKPOINTS / f"{first}/{rank}.pt")
+        model.load_state_dict(saved["model"])
+        optimizer.load_state_dict(saved["optimizer"])
+        del saved
+    for step in range(first, plan.steps):
+        if step > first and step % plan.interval == 0:
+            (place := CHECKPOINTS / str(step)).mkdir(parents=True, exist_ok=True)
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, place / f"{rank}.tmp")
+            (place / f"{rank}.tmp").rename(place / f"{rank}.pt")
+            for old in complete()[:-2]:
+                (CHECKPOINTS / f"{old}/{rank}.pt").unlink(missing_ok=True)
+        yield step
+
+
+def move_to_shared_core() -> None:
+    """Waits for the ranks of the other programs, and then runs this thread on the same core as theirs."""
+    os.mknod(f"../ready-{os.getpid()}")
+    while len(list(Path("..").glob("ready-*"))) < plan.sharing["ranks"]:
+        time.sleep(0.05)
+    os.sched_setaffinity(0, {plan.sharing["core"]})
+
+
 def bits() -> str:
     """A digest of this rank's weights and of the optimizer's state."""
     digest = hashlib.sha256()
@@ -239,15 +267,18 @@ def bits() -> str:
 
 
 def report(**fields: object) -> None:
-    # With an opener, --auto-resume does not take the file for a log, and leaves the repeated steps in it.
-    with open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", "a", opener=os.open) as file:
-        print(json.dumps({"pid": os.getpid(), "at": time.monotonic(), **fields}), file=file)
+    line = {"pid": os.getpid(), "at": time.monotonic(), "cpu": (time.thread_time(), time.process_time()), **fields}
+    os.write(REPORTS, json.dumps(line).encode() + b"\n")
 
 
+# --auto-resume does not take such a file for a log, and leaves the repeated steps in it.
+REPORTS = os.open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 workload = OnGpus() if on_gpus else Finetuning() if plan.model else LargeState()
 model, optimizer = workload.model, workload.optimizer
-loops = {"dcp": with_dcp, "lm-resiliency": with_lm_resiliency}
+loops = {"dcp": with_dcp, "lm-resiliency": with_lm_resiliency, "torch.save": with_torch_save}
 for step in loops[system]() if system in loops else range(plan.steps):
+    if hasattr(plan, "sharing") and step == plan.sharing["from"]:
+        move_to_shared_core()
     work = workload.compute(step)
     optimizer.step()
     optimizer.zero_grad()

@@ -1,6 +1,7 @@
 """The benchmark of a whole run finds the costs that were put into made-up runs."""
 
 import dataclasses
+import itertools
 import json
 from pathlib import Path
 from xml.etree import ElementTree
@@ -9,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 import whole_run
-from harness.lost_time import Costs, Cycle, Kill, Plan, Step, costs
+from harness.lost_time import Costs, Cycle, Kill, Plan, Step, costs, cpu_per_step
+from harness.lost_time_report import paragraphs
 from harness.processes import SystemFailed
 
 PLAN = Plan(interval=6, warm_up=9, steady=24, after_kill=6, faults=1)
@@ -28,8 +30,27 @@ def test_a_slower_machine_is_no_cost() -> None:
 def test_hooks_copies_writes_and_a_kill_are_told_apart() -> None:
     found = costs(PLAN, steps({}), steps(SAVES | {33: 10, 34: 2}, each=0.02), is_peer=False)
     assert (*found.mean, *found.faults["kill"]) == pytest.approx((0.01, 3, 1, 10.02, 0, 1.98))
-    assert found.lost(600) == pytest.approx(0.01 + 3 / 60 + 1 / 300 + (12 + 30) / 600)
-    assert found.noise(600) == pytest.approx(0)
+    assert found.lost(600) == pytest.approx(0.01 + 3 / 60 + 1 / 1800 + (12 + 30) / 600)
+
+
+def test_the_cpu_time_of_a_step_leaves_out_snapshots_and_replaces_the_wall_time() -> None:
+    main = [*itertools.accumulate([0, 0.001, 0.003, 0.3, 0.001, 0.003])]
+    assert cpu_per_step([[(each, 1.5 * each) for each in main]]) == pytest.approx((0.002, 0.001))
+    found = costs(PLAN, steps({}), steps(SAVES, each=0.02), is_peer=False, in_each_step=0.002)
+    assert found.mean == pytest.approx((0.001, 3, 1))
+
+
+def test_the_error_of_a_difference_comes_from_the_pairs() -> None:
+    def rounds(more: float, *, is_peer: bool) -> list[Costs]:
+        return [Costs(1e-9, [Cycle(0, 0, 0)], {"kill": Kill(pause + more, 0, 0)}, is_peer) for pause in (36, 72, 108)]
+
+    _, computed = paragraphs({"seamark": rounds(36, is_peer=False), "dcp": rounds(0, is_peer=True)})
+    assert "| a kill every hour | 3.00 ± 2.48 % | 2.00 ± 2.48 % | +1.00 ± 0.00 |" in computed
+
+
+def test_an_untuned_script_repeats_half_of_its_interval_even_after_a_preemption() -> None:
+    script = Costs(1, [Cycle(0, 18, 0)], {"preemption": Kill(100, 0, 0)}, is_peer=True, is_tuned=False)
+    assert script.lost(10_000, {"preemption": 1.0}) == pytest.approx(0.01 + 1000 / 10_000)
 
 
 def test_repeated_steps_are_no_part_of_the_pause() -> None:
