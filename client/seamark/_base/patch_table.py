@@ -18,6 +18,7 @@ class When(StrEnum):
     AUTO = "`--auto-resume`"
     RESUME = "`--auto-resume`, when resuming"
     CHILD = "`--auto-resume`, in child processes"
+    COMPILE_CACHE = "`--keep-compile-cache`"
     SNAPSHOTS = "`--auto-resume` and `track`"
     LOADER = "`--auto-resume` and `track`, in loader workers"
     TRACK = "`track`"
@@ -82,6 +83,9 @@ PERMANENT = (
     Patch("sqlite3.connect h5py.File.__init__ pyarrow.parquet.core.ParquetWriter.__init__",
           "integrations/runs/native_hooks.py", When.AUTO,
           "Find the databases, HDF5 files and Parquet files that the script changes or rewrites."),
+    Patch("torch._dynamo.callback.CompilationCallbackHandler.{run_start_callbacks,run_end_callbacks} "
+          "triton.runtime.cache.FileCacheManager.__init__", "_torch/compilers.py", When.COMPILE_CACHE,
+          "Restore a compiler's cache before its first use, and note when the job compiles."),
     Patch("torch.save", "tracking/tracked.py", When.TRACK, "Request a snapshot after the script's own checkpoint."),
     Patch(f"torch.optim.Optimizer.__init__ torch.amp.GradScaler.step {_DATA}.DataLoader.__init__",
           "integrations/own_loops/loop_hooks.py", When.AUTO,

@@ -23,7 +23,7 @@ from seamark.integrations._core.seeding import adopt_seed
 from seamark.integrations.own_loops import importing, loop_hooks
 from seamark.integrations.own_loops.importing import with_hooks as with_hooks
 from seamark.integrations.own_loops.tracebacks import hide_own_frames
-from seamark.integrations.runs import file_hooks, loggers, native_hooks
+from seamark.integrations.runs import compiling, file_hooks, loggers, native_hooks
 from seamark.integrations.runs.run import RUN
 
 
@@ -35,6 +35,7 @@ def install() -> None:
     AfterImport("safetensors.torch", _watch_safetensors).install()
     # DeepSpeed may be preloaded while torch is still hidden.
     AfterImport("deepspeed", AfterImport("torch", _watch_deepspeed).install).install()
+    compiling.install()
     loggers.install()
     native_hooks.install()
     script_handlers.install()

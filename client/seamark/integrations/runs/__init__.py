@@ -25,6 +25,7 @@ parent_files  copies that run's outputs before they are changed
 user_changes  says what a resume does with each change, and which command does something else
 run           manages this process's run, from the start of the script to its exit
 travel        copies the outputs to the checkpoint directory, and restores them on another machine
+compiling     restores the compilers' caches before their first use, or suggests ``--keep-compile-cache``
 trainings     the collective operations at the start of a training loop
 leaks         leaves out a growing variable that kills each process which restores it
 time_stamps   restores the original values of variables that hold a timestamp taken during setup

@@ -17,7 +17,7 @@ from seamark._worker.notices import abort_job, report_found, tell_user
 from seamark.checkpointing.saving import writing
 from seamark.integrations.runs import directory, finished
 from seamark.integrations.runs.record import Note, RunRecord, only
-from seamark.integrations.runs.travel import lists
+from seamark.integrations.runs.travel import compile_cache, lists
 from seamark.integrations.runs.travel.of_run import Travel
 
 ENDED = "script has ended"
@@ -129,6 +129,7 @@ class Ending:
             tell_user(f"the state after the last step was not saved, so the finished run has {kept}")
         for shelf in lists.shelves_of(run):
             shelf.keep_only_newest()
+        compile_cache.remove(run)
 
 
 def _is_upload(run: str, travel: Travel | None) -> bool:

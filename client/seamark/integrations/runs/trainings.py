@@ -21,7 +21,7 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations.runs import directory, finished, loggers, names, user_changes
+from seamark.integrations.runs import compiling, directory, finished, loggers, names, user_changes
 from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark.integrations.runs.leaks import escape_leak
 from seamark.integrations.runs.outputs import RESUMED
@@ -58,6 +58,7 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
 def packed_files() -> PackedState:
     """Returns the snapshot entries for the script's files: what a resume needs to continue them, and the time."""
     files = RUN.outputs.at_snapshot()
+    compiling.suggest_option()
     RUN.record.catch_up()
     return entries(**files) | entries(taken_at=time.time())
 

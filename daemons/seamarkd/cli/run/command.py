@@ -37,7 +37,7 @@ from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.changes import change_variables
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
-from seamarkd.cli.run.kept_files import finished_run, keep_variables, output_variables
+from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
 from seamarkd.cli.run.launchers import PROGRAM, is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.options import run_options
@@ -99,6 +99,7 @@ def run(
     copy_outputs: bool | None,
     included_outputs: tuple[str, ...],
     excluded_outputs: tuple[str, ...],
+    keep_compile_cache: bool | None,
     keep_finished: bool | None,
     skip_if_finished: bool,
     resume_from: str | None,
@@ -262,6 +263,7 @@ def run(
     variables |= output_variables(
         variables, checkpoint_dir, copy_outputs, included_outputs, excluded_outputs, own_files
     )
+    variables |= compile_cache_variables(variables, checkpoint_dir, keep_compile_cache)
     variables |= keep_variables(variables, keep_finished)
     if skip_if_finished and (place := finished_run(argv, variables, checkpoint_dir)):
         click.echo(f"seamark: this command has finished its run, which is in {place}: nothing is started", err=True)

@@ -18,6 +18,7 @@ from seamark._base.environment import (
     EXCLUDE_OUTPUTS,
     INCLUDE_OUTPUTS,
     JOB_FILES,
+    KEEP_COMPILE_CACHE,
     KEEP_FINISHED,
     listed_in,
     switch_in,
@@ -53,6 +54,13 @@ def output_variables(
         if given:
             variables[name] = os.pathsep.join([*listed_in(env, name), *given])
     return variables
+
+
+def compile_cache_variables(env: Mapping[str, str], checkpoint_dir: str | None, keeps: bool | None) -> dict[str, str]:
+    """Returns the variable for ``--keep-compile-cache``. Raises click.UsageError if it is invalid or has no effect."""
+    if keeps and (AUTO_RESUME not in env or not (checkpoint_dir or env.get(CHECKPOINT_DIR))):
+        raise click.UsageError("--keep-compile-cache needs --auto-resume and --checkpoint-dir: add these options")
+    return _switch(env, KEEP_COMPILE_CACHE, keeps)
 
 
 def keep_variables(env: Mapping[str, str], keeps: bool | None) -> dict[str, str]:

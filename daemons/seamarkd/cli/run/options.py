@@ -177,6 +177,13 @@ _OPTIONS = (
         "repeated.",
     ),
     click.option(
+        "--keep-compile-cache/--no-keep-compile-cache",
+        default=None,
+        help="With --auto-resume and --checkpoint-dir: store what torch.compile and Triton have compiled with the "
+        "checkpoints, so that a new machine need not compile it again. That machine runs the stored code, so you must "
+        "trust all who can write there (docs/train/outputs.md). Default: off.",
+    ),
+    click.option(
         "--keep-finished/--no-keep-finished",
         default=None,
         help="With --auto-resume: keep the final checkpoint and the copied outputs when the script has finished. The "

@@ -30,7 +30,7 @@ from seamarkd.views.text import printable
 
 REPLACED = (
     "script", "arguments", "checkpoint_dir", "resume_step", "copies", "copy_outputs", "included_outputs",
-    "excluded_outputs", "keep_finished", "skip_if_finished", "resume_from",
+    "excluded_outputs", "keep_compile_cache", "keep_finished", "skip_if_finished", "resume_from",
 )  # fmt: skip
 """Parameters of ``seamark run`` that are not passed on. Others are overridden by the options of each run."""
 PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path(exists=True)}
@@ -135,6 +135,7 @@ def verify(
     copied = None if run_options["module"] or is_command else Path(os.path.abspath(script))
     scratch = Scratch(home / "files", cwd, _absolute(outputs), _absolute(inputs + writable), copied)
     options: list[str] = [*click.get_current_context().meta[__name__], "--no-copy-outputs", "--no-keep-finished"]
+    options.append("--no-keep-compile-cache")
     if run_options["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
         options.append(f"--checkpoint-dir={scratch.root}/checkpoint-dir")
     real_inputs = [os.path.realpath(path) for path in inputs]

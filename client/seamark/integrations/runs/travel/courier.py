@@ -18,7 +18,8 @@ import msgspec
 
 from seamark._worker.host_memory import HostMemory, host_memory
 from seamark._worker.notices import tell_user
-from seamark.integrations.runs.travel import lists
+from seamark.integrations.runs.travel import disks, lists
+from seamark.integrations.runs.travel.compile_cache import CompileCache
 from seamark.integrations.runs.travel.sending import OutputOrder, Sender
 
 NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
@@ -29,13 +30,28 @@ def send_last(memory: HostMemory, order: bytes, step: int) -> None:
     os.environ.update((decoded := lists.decoded(order, OutputOrder)).environ)
     for warning in _send(Sender(memory), decoded, step, hurries=True):
         tell_user(warning)
+    for warning in _send_compile_cache(memory, decoded):
+        tell_user(warning)
 
 
 def _send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> list[str]:
     try:
-        return sender.send(order, step, hurries=hurries)
+        return sender.send(order, step, hurries=hurries) if order.sends_outputs else []
     except OSError as error:
         return [f"{NOT_SAVED}: {error}"]
+
+
+def _send_compile_cache(memory: HostMemory, order: OutputOrder) -> list[str]:
+    def open_files() -> set[str]:
+        found = disks.writers(order.seed, order.keeper)
+        return found.own | found.others
+
+    try:
+        if order.sends_compile_cache:
+            CompileCache(memory, order.number).send(order.directory, open_files, order.check_owner)
+    except Exception as error:  # no problem with a cache may cost the outputs or the checkpoint
+        return [f"the compile cache is not saved with the checkpoint, so a new machine may compile again: {error}"]
+    return []
 
 
 def main() -> None:
@@ -53,8 +69,9 @@ def main() -> None:
     threading.Thread(target=read_requests, daemon=True).start()
     sender = Sender(memory)
     while True:
-        order, step, hurries = json.loads(requests.get())
-        warnings = _send(sender, msgspec.convert(order, OutputOrder), step, hurries=hurries)
+        fields, step, hurries = json.loads(requests.get())
+        order = msgspec.convert(fields, OutputOrder)
+        warnings = _send(sender, order, step, hurries=hurries) + _send_compile_cache(memory, order)
         os.write(0, json.dumps(warnings).encode() + b"\n")
 
 

@@ -31,6 +31,8 @@ _couriers: list[tuple[int, socket.socket]] = []
 def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: list[str], states: list[str]) -> bool:
     """Lets the outputs travel with the checkpoints of ``run``, if a host has any ``directories``. It is collective.
 
+    The compile cache goes the same way, even if no outputs do.
+
     Args:
         host: is equal in the ranks of one host.
         states: the state directory of each training loop so far.
@@ -39,11 +41,12 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
         Whether the outputs travel.
     """
     own = {path: _shared_identity(path) for path in directories}
-    told, order = gather((host, list(own.values()))), travel.order
+    order, answers = travel.order, gather((host, list(own.values()), travel.order.sends_compile_cache))
+    told = [(other, identities) for other, identities, _ in answers]
     hosts = list(dict.fromkeys(other for other, _ in told))
-    travel.is_on = any(identities for _, identities in told)
+    travel.is_on = order.sends_outputs = any(identities for _, identities in told)
     travel.local_ranks = [rank for rank, (other, _) in enumerate(told) if other == host]
-    if not travel.is_on:
+    if not travel.is_on and not any(sends_cache for *_, sends_cache in answers):
         return False
     order.host, order.hosts, order.states, order.job = hosts.index(host), len(hosts), states, run.training.job
     earlier = {each for other, identities in told if hosts.index(other) < order.host for each in identities}
@@ -52,13 +55,13 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
     if run.may_go_back:
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
-    if own_rank() == 0 and len(states) == 1:
+    if travel.is_on and own_rank() == 0 and len(states) == 1:
         places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
         tell_user(
             f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} with each "
             "checkpoint, and a new machine gets them back (--exclude-output, --no-copy-outputs)"
         )
-    return True
+    return travel.is_on
 
 
 def _shared_identity(path: str) -> str:
@@ -78,6 +81,7 @@ class Dispatch:
         """Returns when this host's outputs are stored, or the user has been told why they are not."""
         if not self.leads or self._travel.has_ended:
             return
+        self._travel.note_caches()
         try:
             connection = _couriers[0][1] if _couriers else _start_courier(self._travel)
             connection.sendall(json.dumps([msgspec.to_builtins(self._travel.order), step, hurries]).encode() + b"\n")

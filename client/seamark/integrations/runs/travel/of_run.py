@@ -22,12 +22,14 @@ from seamark._base.environment import (
 )
 from seamark._base.exceptions import RestartAbort
 from seamark._base.urls import is_url
+from seamark._torch.compilers import named_caches
 from seamark._worker import launched
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import some
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.outputs import Outputs
 from seamark.integrations.runs.record import RunRecord, Writing, Wrote, only
+from seamark.integrations.runs.travel import compile_cache
 from seamark.integrations.runs.travel.arrival import Arrival
 from seamark.integrations.runs.travel.ledger import Ledger
 from seamark.integrations.runs.travel.lists import Moment
@@ -57,6 +59,7 @@ class Travel:
         is_on: whether the job's outputs travel. It is known once a training loop has begun.
         has_ended: whether the script has ended, so that only the final outputs are sent.
         local_ranks: the ranks on this host.
+        compile_cache: the host's compile cache, if that travels.
     """
 
     def __init__(self, record: RunRecord, area: str, number: int) -> None:
@@ -78,6 +81,8 @@ class Travel:
         if not launched.is_below_launcher():
             self.order.keeper = os.getppid()
         self._is_wanted = _setting() is not False
+        keeps = self.order.sends_compile_cache = bool(compile_cache.setting(os.environ))
+        self.compile_cache = compile_cache.CompileCache(self.ledger.memory, number) if keeps else None
 
     @property
     def has_arrived(self) -> bool:
@@ -129,9 +134,10 @@ class Travel:
             output: a trainer's output directory, or an empty string.
             since: when the script has entered the loop.
         """
+        self.order.directory = directory
         if not self._is_wanted:
             return []
-        self.order.directory = directory
+        self.note_caches()
         if output and not is_url(output):
             self.order.own.append(self._real(output))
             self.before_write(self._real(output))
@@ -139,6 +145,10 @@ class Travel:
         if self._arrival is None:
             Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
         return self.order.directories(Journal(self._record.read(only_host=True), self._record.absolute))
+
+    def note_caches(self) -> None:
+        """Notes where the compilers' caches are now. They are no outputs, even if they are in the working directory."""
+        self.order.caches = sorted({*self.order.caches, *named_caches().values()})
 
     def start_over(self) -> None:
         """Notes that the run has no state of its own."""

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.names import DIRECTORY
+from seamark.integrations.runs.travel.cache_entries import is_of_compiler
 
 NEVER = re.compile(
     r"[_.]seamark.*|\.(git|hg|svn|cache|nfs\w+)|__pycache__|node_modules|(site|dist)-packages|torchinductor_.*"
@@ -87,6 +88,7 @@ class Selection:
         foreign: the files and directories that Seamark or processes outside of the job write.
         states: the directories of Seamark that belong to this run.
         included, excluded: the user's paths, and the user's patterns.
+        caches: the directories in which Inductor and Triton keep what they have compiled.
         has_neighbours: whether another job works in the same directory, so that a change proves nothing.
         is_final: whether the script has ended, so that the notes of its setup code count too.
     """
@@ -100,6 +102,7 @@ class Selection:
     states: Collection[str] = ()
     included: Collection[str] = ()
     excluded: Sequence[str] = ()
+    caches: Collection[str] = ()
     has_neighbours: bool = False
     is_final: bool = False
     unreadable: list[str] = field(default_factory=list)
@@ -159,6 +162,8 @@ class Selection:
     def _is_left_out(self, path: str, name: str, relative: str, *, is_trusted: bool) -> bool:
         if self.excluded and any(map(self._patterns.match, (name, relative, f"./{relative}", path))):
             return True
+        if self.caches and is_of_compiler(path, self.caches):
+            return not any(is_below(path, each) for each in self.included)
         if is_forbidden(name):
             return path not in self._named or name.startswith((DIRECTORY, ".seamark"))
         if (first := self.journal.first.get(path)) and first.kind == "link":

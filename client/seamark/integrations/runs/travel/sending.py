@@ -55,10 +55,11 @@ class OutputOrder(msgspec.Struct):
         job: the label with which the job owns the last of these.
         host, hosts: this host's index, and the number of hosts.
         seed, keeper: as for ``disks.writers``.
-        own, foreign, included, excluded: as in a `Selection`.
+        own, foreign, included, excluded, caches: as in a `Selection`.
         elsewhere: the directories that an earlier host shares with this one, and sends.
         environ: the variables of the ranks that the emergency checkpoint writer lacks.
         copies_all: whether a directory travels even if it is as durable as the run's.
+        sends_outputs, sends_compile_cache: what travels.
     """
 
     directory: str
@@ -77,9 +78,18 @@ class OutputOrder(msgspec.Struct):
     foreign: list[str] = []
     included: list[str] = []
     excluded: list[str] = []
+    caches: list[str] = []
     elsewhere: list[str] = []
     environ: dict[str, str] = {}
     copies_all: bool = False
+    sends_outputs: bool = True
+    sends_compile_cache: bool = False
+
+    def check_owner(self) -> None:
+        """Raises an OSError if a newer job has taken the run over."""
+        if self.states and (store := store_at(self.states[-1])):
+            JOBS[store.location] = self.job
+            Archive(store).check_owner()
 
     def directories(self, journal: Journal) -> list[str]:
         """Returns the directories whose outputs have to travel."""
@@ -136,7 +146,7 @@ class Sender:
             self._shelf = Shelf(order.directory, order.host)
             try:
                 found, warnings = self._look(ledger, is_final=is_final)
-                self._check_owner()
+                order.check_owner()
                 self._read_shelf()
                 self._upload(found, hurries=hurries)
                 name = self._publish()
@@ -188,6 +198,7 @@ class Sender:
             states={order.directory, *order.states},
             included=order.included,
             excluded=order.excluded,
+            caches=order.caches,
             has_neighbours=order.working in writers.other_jobs,
             is_final=is_final,
         )
@@ -310,11 +321,6 @@ class Sender:
 
     # --- the lists -----------------------------------------------------------------------------------------
 
-    def _check_owner(self) -> None:
-        if self._order.states and (store := store_at(self._order.states[-1])):
-            JOBS[store.location] = self._order.job
-            Archive(store).check_owner()
-
     def _read_shelf(self) -> None:
         """Finds out which chunks are stored, unless this object has written the present lists."""
         found = self._shelf.names()
@@ -333,7 +339,7 @@ class Sender:
         order, held = self._order, self._held
         while self._waiting:
             self._waiting.popleft()()
-        self._check_owner()
+        order.check_owner()
         serial = 1 + max((name.serial for name in self._lists), default=0)
         name = ListName(serial, order.hosts, len(order.states) - 1, self._step)
         roots = sorted({*held.roots, *held.absent_roots})
@@ -350,7 +356,7 @@ class Sender:
             return
         moment = newest_moment(order.states)
         kept = {newest, lists.list_for(self._lists, moment) or newest}
-        self._check_owner()
+        order.check_owner()
         store.delete([str(name) for name in self._lists.keys() - kept])
         self._lists = {name: self._lists[name] for name in kept}
         self._delete_chunks((self._stored or set()).difference(*self._lists.values()))
