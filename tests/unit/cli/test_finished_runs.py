@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from seamark.integrations.runs import directory, finished, names
 from seamark.integrations.runs.travel.lists import ListName, OutputEntry, OutputList, Shelf, digest_of
 from seamarkd.cli.checkpoints import checkpoints
-from seamarkd.cli.run.kept_files import finished_run, keep_variables, output_variables
+from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
 from seamarkd.remote.errors import CommandError
 
 ARGV, ENV = ["/code/train.py", "--lr", "1"], {"SEAMARK_AUTO_RESUME": "seed"}
@@ -78,6 +78,9 @@ def test_only_a_command_whose_last_run_has_finished_is_skipped(tmp_path):
     [
         lambda: finished_run(ARGV, ENV, None),
         lambda: finished_run(ARGV, {}, "/saves"),
+        lambda: compile_cache_variables(ENV, None, True),
+        lambda: compile_cache_variables({}, "/saves", True),
+        lambda: compile_cache_variables(ENV | {"SEAMARK_KEEP_COMPILE_CACHE": "yes"}, "/saves", None),
         lambda: keep_variables({}, True),
         lambda: keep_variables({"SEAMARK_KEEP_FINISHED": "yes"}, None),
         lambda: output_variables(ENV, None, None, ["out"], [], []),
