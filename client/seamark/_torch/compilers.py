@@ -77,7 +77,7 @@ def caches_in_use(compiler: Compiler) -> dict[Compiler, str]:
 
 def seconds_of_compiling() -> float:
     """Returns how long ``torch.compile`` has taken in this process, or 0 if it has not used Inductor."""
-    times = getattr(sys.modules.get("torch._dynamo.utils"), "calculate_time_spent", dict)()
+    times: dict[str, float] = getattr(sys.modules.get("torch._dynamo.utils"), "calculate_time_spent", dict)()
     return float(times.get("total_wall_time", 0.0)) if times.get("inductor_compile") else 0.0
 
 

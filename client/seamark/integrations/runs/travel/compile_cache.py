@@ -219,7 +219,7 @@ def _restore(folder: str, use: CacheUse, stored: StoredCache, roots: Mapping[str
                 count, size = count + 1, size + sizes[name]
     if count:
         places = " and ".join(dict.fromkeys(roots.values()))
-        print_line(f"restored {count:,} entries of the compile cache in {places}, {size / 1e6:,.1f} MB")
+        print_line(f"restored {count:,} of the compile cache's entries in {places}, {size / 1e6:,.1f} MB")
 
 
 def _packs_in(store: ObjectStore, *, is_own: bool) -> Iterator[dict[str, Contents]]:
