@@ -74,7 +74,7 @@ def track(
         directory: the checkpoint directory, or the URL of a bucket. Checkpoints are read if no host has the state in
             memory. If None, no checkpoints are written.
         save_every: the interval in seconds between checkpoints, which are written in the background. Defaults to the
-            environment variable SEAMARK_SAVE_EVERY if set, and otherwise to at most 300.
+            environment variable SEAMARK_SAVE_EVERY if set, and otherwise to an interval of at most 30 minutes.
         max_overhead: controls how often snapshots are taken. "auto" chooses the interval from the cost of a snapshot
             and the failures so far. A number is the fraction of time to spend on snapshots. None takes one at every
             step.
