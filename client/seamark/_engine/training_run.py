@@ -233,7 +233,7 @@ class TrainingRun:
         is_last_save = found is not None and found.is_snapshot and found.source == "disk"
         clock.count_restart(saved.get("failures", ()), "memory" if is_last_save else self.call.state_source)
         if found:
-            pacing.resume(saved.get("pacing"))
+            pacing.resume(None if self.is_of_parent else saved.get("pacing"))
             # A state from anywhere else has to become a snapshot again, and to reach another host.
             if on_all_ranks(found.source == "memory" and pacing.has_settled):
                 self.snapshots.begin_without_snapshot()

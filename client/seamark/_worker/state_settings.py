@@ -97,7 +97,7 @@ def _limit(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 < (seconds := float(text)) < math.inf:
             return seconds
-    raise ValueError("is not a number of seconds: set it to more than 0, such as 300")
+    raise ValueError("is not a positive number of seconds: set it to one such as 300")
 
 
 def _hours(text: str) -> float:
