@@ -80,7 +80,7 @@ kill -9 "$coordinator"
 echo "kill -9 $victim   (rank 2)"
 kill -9 "$victim"
 finish killed
-grep -h "continued from the memory" "$place"/logs-killed/rank_0*.log
+grep -ho "step [0-9]*: restored from the snapshot.*" "$place"/logs-killed/rank_0*.log
 
 say "3. what failed, and how long the restart took: seamark why killed"
 seamark why killed

@@ -107,7 +107,7 @@ def test_blips_and_busy_processes_cost_no_restart(two_hosts: TwoHosts, start) ->
         time.sleep(BUSY_SECONDS)
     first.train(10)
     assert two_hosts.finish() == result_in(torchrun(SCRIPT))
-    assert "0 restarts in process, 0 with new processes" in first.text
+    assert "no restart)" in first.text
     assert first.text.count(SILENT) == first.text.count(BACK) >= 2
 
 

@@ -152,7 +152,7 @@ def test_why_report_page_and_metrics_agree_with_the_log_of_the_script(tmp_path_f
         day = Day(hosts)
         day.wait_for_steps(20)
         hosts.wait("a spare and a save", lambda: re.search("disk: step.* is warm", hosts.command("status")), 180.0)
-        line = r"a fault now repeats .* in memory: step \d+, .* ago · on another host: step \d+.* % of the time"
+        line = r"a failure now repeats .* in memory: step \d+, .* ago · on another host: step \d+.* % of the time"
         assert re.search(line, hosts.command("status"))
         assert re.search(line, day.page("/"))
         assert "Everything works" in day.page("/")

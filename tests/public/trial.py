@@ -85,7 +85,7 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
     terminal = (disturbed / "terminal").read_text(errors="replace")
     notes = dict.fromkeys(
         re.findall(
-            r"^note: (?!resuming from|an earlier run|the run keeps|the training continues from).*|Not restored.*",
+            r"^note: (?!resuming from|the run keeps|the training continues from).*|Not restored.*",
             terminal,
             re.MULTILINE,
         )

@@ -38,7 +38,7 @@ def read(directory: Path, name: str = "terminal") -> str:
 
 
 def notes(directory: Path) -> list[str]:
-    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: fast-forwarding to")
+    usual = ("auto-resume is attached", "step ", "seamark: fast-forwarding to")
     lines = [line for line in read(directory).splitlines() if not PLAIN_VERDICT.match(line)]
     return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
 

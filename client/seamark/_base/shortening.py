@@ -52,3 +52,9 @@ def without_full_stop(text: str) -> str:
 
 def _mark(missing: int) -> str:
     return f"[... {missing:,} characters left out ...]"
+
+
+def size_in_words(size: int) -> str:
+    """Formats a number of bytes, for example as ``1.5 MB``."""
+    unit, name = (1e9, "GB") if size >= 1e9 else (1e6, "MB") if size >= 1e6 else (1e3, "kB")
+    return f"{size / unit:.1f} {name}"

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
+from seamark._base.shortening import size_in_words
 from seamark._engine.intervals import Failures, longest_interval
 from seamark._worker.state_settings import Overhead, StateSettings
 
@@ -77,7 +78,7 @@ class Pacing:
         is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
         is_provisional: whether the last snapshot was timed while staging buffers were still being allocated.
-        is_reported: whether the terminal has shown the cost.
+        is_reported: whether the log has the cost.
         has_probed: whether the speed of the disk was measured.
     """
 
@@ -222,24 +223,20 @@ class Pacing:
             yield from (*self._long_steps, *self._end_of_epoch, *(saving + 1 for saving in self._checkpoints))
 
     def summary(self, *, state: int, memory: int, saves: int, has_replicas: bool) -> str:
-        """Returns the line that tells the user Seamark's memory, disk and time overhead.
+        """Returns the line for the log that gives Seamark's memory, disk and time overhead.
 
         ``state`` and ``memory`` are in bytes, and ``saves`` is the maximum number of checkpoints stored at once.
         """
         steps = max(1, math.ceil(self.interval / self.step_seconds))
-        disk = f"checkpoints up to {_size(saves * state)} of disk" if saves else "no disk"
-        fault = "the loss of all replicas" if has_replicas else "a fault"
+        disk = f"checkpoints up to {size_in_words(saves * state)} of disk" if saves else "no disk"
+        fault = "the loss of all replicas" if has_replicas else "a failure"
         return (
-            f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}. A snapshot "
-            f"costs {1e3 * self.cost:.1f} ms. Seamark takes {100 * self.overhead:.1f} % of the time in all, of which "
+            f"the state has {size_in_words(state)}; snapshots take {size_in_words(memory)} of a host's memory, and "
+            f"{disk}. A snapshot costs {1e3 * self.cost:.1f} ms. "
+            f"Seamark takes {100 * self.overhead:.1f} % of the time in all, of which "
             f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks and collectives. "
             f"At the present pace, {fault} repeats up to {steps} step{'s' * (steps > 1)} "
             f"({steps * self.step_seconds:.1f} s)"
             + ". Snapshots get rarer while nothing fails. Evaluations, checkpoints and the last step add extra ones"
             * (self.share == "auto")
         )
-
-
-def _size(size: int) -> str:
-    unit, name = (1e9, "GB") if size >= 1e9 else (1e6, "MB") if size >= 1e6 else (1e3, "kB")
-    return f"{size / unit:.1f} {name}"

@@ -31,7 +31,7 @@ from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
-from seamark._worker.notices import print_line, tell_user
+from seamark._worker.notices import log_only, tell_user
 from seamark._worker.preemption import has_sigterm
 from seamark._worker.steps import STEPS
 from seamark._worker.updates import UPDATES
@@ -313,7 +313,7 @@ class Snapshots:
         pacing.is_reported = True
         if self._rank == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
-            print_line(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))
+            log_only(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Starts copying and checking the state. Returns the check and the checked tensors' indices in the copy."""

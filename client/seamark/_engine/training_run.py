@@ -53,7 +53,7 @@ from seamark._torch.background import EXIT_PATIENCE
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
-from seamark._worker.notices import abort_job, report_save, report_training, tell_user
+from seamark._worker.notices import abort_job, report_save, report_training, tell_if_alone, tell_user
 from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.running_calls import watched
 from seamark._worker.state_settings import Overhead, StateSettings
@@ -352,7 +352,8 @@ class TrainingRun:
     def _exit_at_sigterm(self, step: int, outcome: str, probe: SigtermProbe | None = None) -> None:
         """Logs ``outcome`` and exits, or begins the ``probe``, if this rank received SIGTERM. Other ranks continue."""
         if has_got_sigterm():
-            log.warning("step %d: %s, and this process ends, because it was told to stop", step, outcome)
+            tell = tell_if_alone if outcome == SAVED else log.warning
+            tell(f"step {step}: {outcome}, and rank {own_rank()} exits after SIGTERM")
             self.probe = probe
             if probe is None:
                 self.exit()

@@ -71,6 +71,11 @@ class LoopRecord:
         """The sentence that says how to continue this loop's state with other settings."""
         return "For a new run, name another directory"
 
+    @property
+    def how_to_restart(self) -> str:
+        """The sentence that says how to discard the state that an earlier job has left, if any is needed."""
+        return ""
+
     def open(self, *, has_begun: bool) -> None:
         """Reads the record. The job has locked the directory, and no state has been read or saved yet."""
 
@@ -85,9 +90,6 @@ class LoopRecord:
 
     def after_restore(self, state: TrackedState, saved: Metadata, step: int) -> None:
         """Notes, on all ranks, that ``state`` has the saved values of ``step``."""
-
-    def name_earlier_run(self) -> None:
-        """Tells the user how to discard the state that an earlier job has left."""
 
     def begin_rerun(self, snapshot_at: float) -> None:
         """Notes that the script's code is about to run again, with later weights than the first time."""
@@ -180,9 +182,7 @@ class Lifecycle:
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
-                self.pending = PendingState(found, state, run, record.how_to_change)
-                if run.continues_earlier_run:
-                    record.name_earlier_run()
+                self.pending = PendingState(found, state, run, record.how_to_change, record.how_to_restart)
                 self._report(LoopEvent.STATE_FOUND)
 
     @contextlib.contextmanager

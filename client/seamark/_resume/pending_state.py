@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,10 +16,8 @@ from seamark._state.settings import name_continuation
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._worker.hook_errors import contained
-from seamark._worker.notices import tell_user
+from seamark._worker.notices import tell_if_alone, tell_user
 from seamark._worker.suspects import SUSPECTS
-
-log = logging.getLogger("seamark.track")
 
 
 class PendingState:
@@ -28,6 +25,7 @@ class PendingState:
 
     Args:
         how_to_change: the sentence that says how to apply settings that the saved ones replace.
+        how_to_restart: the sentence that says how to discard a state that an earlier job has left, if any.
 
     Attributes:
         saved: Seamark's metadata in the state.
@@ -37,11 +35,13 @@ class PendingState:
         RestartAbort: the state does not fit the objects.
     """
 
-    def __init__(self, found: Found, objects: TrackedState, run: TrainingRun, how_to_change: str) -> None:
+    def __init__(
+        self, found: Found, objects: TrackedState, run: TrainingRun, how_to_change: str, how_to_restart: str = ""
+    ) -> None:
         self._step, self._state, source, _ = found
         self.saved = metadata(self._state if isinstance(self._state, dict) else {})
         self._objects, self._has_weights = objects, False
-        self._where = run.training.directory if source == "disk" else "the memory of the hosts"
+        self._where = run.training.directory if source == "disk" else "the snapshot in host memory"
         if run.is_of_parent and run.parent:
             self._where = urls.relative(run.parent[0])
         if not found.is_snapshot and "parts" not in self.saved:
@@ -57,9 +57,10 @@ class PendingState:
             return
         if run.continues_earlier_run:
             wanted = objects.state.settings.first
-            name_continuation(self._step, self._where, wanted, self.saved.get("first_settings", {}), how_to_change)
+            saved = self.saved.get("first_settings", {})
+            name_continuation(self._step, self._where, wanted, saved, how_to_change, how_to_restart)
         else:
-            log.warning("step %d: continued from %s", self._step, self._where)
+            tell_if_alone(f"step {self._step}: restored from {self._where}")
 
     def pass_loop(self) -> None:
         """Loads the saved weights for the code after a loop that is skipped because it had already finished."""

@@ -122,13 +122,16 @@ def name_continuation(
     wanted: Mapping[str, str],
     saved: Mapping[str, str],
     cure: str = "For a new run, name another directory",
+    how_to_restart: str = "",
 ) -> None:
     """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
     replaced = [
         f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
     ]
-    settings = f", with its original settings: {some(replaced, '; ')}. {cure}"
-    tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
+    settings = f", with its original settings: {some(replaced, '; ')}" if replaced else ""
+    text = f"the training continues from step {step}, which is saved in {directory}{settings}"
+    # The cure comes last, because it may end with the options for a command.
+    tell_user(". ".join(filter(None, (text, how_to_restart, cure if replaced else ""))))
 
 
 def _hyperparameters(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:

@@ -69,6 +69,15 @@ def log_only(text: str) -> None:
             _write_to_rank_log(without_passwords(" ".join(text.split())))
 
 
+def tell_if_alone(text: str) -> None:
+    """Reports an event for which ``seamark run`` prints a line of its own. Without daemons, it is a warning."""
+    with contextlib.suppress(MissingEnvironmentError):
+        if not WorkerEnvironment.for_reports().alone:
+            log_only(text)
+            return
+    log.warning("%s", text)
+
+
 def _write_to_rank_log(line: str) -> None:
     # ``seamark run`` does not print the lines with this prefix.
     with contextlib.suppress(OSError, ValueError):

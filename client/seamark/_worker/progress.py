@@ -54,7 +54,7 @@ _LINE = slice(368, 400)
 _LAUNCHED = range(400, 400 + MOST_LAUNCHED)
 _FIELD_BITS = 21
 # The fields of ``KeptSnapshots``. The first word is 0 until there are any.
-_SNAPSHOTS = range(464, 473)
+_SNAPSHOTS = (*range(464, 473), 477, 478)
 _DEADLOCK, _ACTIVITY, _ADVANCES, _LAST_SECTION = range(473, 477)
 _TIMEOUTS = (_SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _SAFETY, _IDLE, _STEPLESS, _DEADLOCK)
 # The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
@@ -222,6 +222,8 @@ class KeptSnapshots(NamedTuple):
     wants_copies: bool
     has_room_for_copies: bool
     next_save: int = -1
+    state_bytes: int = 0
+    memory_bytes: int = 0
 
 
 class _Number:
@@ -598,18 +600,20 @@ class ProgressPage:
     @property
     def snapshots(self) -> KeptSnapshots | None:
         """The snapshot status of the current run; None unless this worker is its rank 0."""
-        is_set, in_memory, on_other_host, microseconds, millionths, *flags, left = map(
+        is_set, in_memory, on_other_host, microseconds, millionths, *flags, left, state, memory = map(
             self._words.__getitem__, _SNAPSHOTS
         )
         numbers = in_memory - 1, on_other_host - 1, microseconds / 1e6, min(millionths / 1e6, 1.0)
-        return KeptSnapshots(*numbers, *map(bool, flags))._replace(next_save=left - 1) if is_set else None
+        kept = KeptSnapshots(*numbers, *map(bool, flags))
+        return kept._replace(next_save=left - 1, state_bytes=state, memory_bytes=memory) if is_set else None
 
     @snapshots.setter
     def snapshots(self, kept: KeptSnapshots | None) -> None:
         if kept is not None:
             words = kept.in_memory + 1, kept.on_other_host + 1, round(kept.seconds * 1e6), round(kept.share * 1e6)
             flags = kept.has_room, kept.wants_copies, kept.has_room_for_copies
-            for word, value in zip(_SNAPSHOTS[1:], (*words, *flags, kept.next_save + 1), strict=True):
+            later = kept.next_save + 1, kept.state_bytes, kept.memory_bytes
+            for word, value in zip(_SNAPSHOTS[1:], (*words, *flags, *later), strict=True):
                 self._words[word] = value
         self._words[_SNAPSHOTS[0]] = kept is not None
 

@@ -65,7 +65,7 @@ class _Served:
         self._key = read_key()
         self._loop = asyncio.get_running_loop()
         self._key_timer = self._loop.call_later(KEY_INTERVAL, self._check_key) if self._key is not None else None
-        self._why = "its agent was told to end (SIGTERM)"
+        self._why = "its agent received SIGTERM"
         self._grace, self._at_once = PREEMPTION_GRACE, False
         self._notice_watch = self._watch_for(notice) if notice else None
 

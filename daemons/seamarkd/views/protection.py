@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from itertools import compress
 
+from seamark._base.shortening import size_in_words
 from seamark._base.urls import is_url
 from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
 from seamarkd.common.counts import counted
@@ -45,6 +46,9 @@ def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
         facts.insert(0, ("snapshots", "none"))
     elif found.seconds:
         facts.append(("snapshots", f"{step_time(found.seconds)} each, {100 * found.share:.1f} % of the time"))
+    if found.memory_bytes:
+        state, memory = size_in_words(found.state_bytes), size_in_words(found.memory_bytes)
+        facts.append(("host memory", f"{memory}, for a state of {state}"))
     spare = f"{found.spare} {'is warm' if found.is_spare_warm else 'is still importing'}" if found.spare else "none"
     return [*facts, ("spare node", spare)]
 
@@ -57,7 +61,7 @@ def _kept(found: Protection, place: str) -> str:
 
 def describe_protection(job: JobStatus) -> str:
     """Joins ``fault_cost`` and ``protection_facts`` into one line. Returns an empty string for a job without ranks."""
-    cost = [f"a fault now repeats {steps}"] if (steps := fault_cost(job)) else []
+    cost = [f"a failure now repeats {steps}"] if (steps := fault_cost(job)) else []
     return " · ".join([*cost, *(f"{name}: {text}" for name, text in protection_facts(job))])
 
 

@@ -29,7 +29,7 @@ def test_its_ranks_resume_in_the_same_output_directory(work):
     command = [*SEAMARK, "run", "--standalone", "--require-resume", *COMMAND]
     done = subprocess.run(command, cwd=work, env=os.environ | {"KILL": "20"}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "continued from the memory" in done.stdout + done.stderr
+    assert "resumed from step" in done.stdout + done.stderr
     assert sorted(path.name for path in work.iterdir()) == ["killed", "run0", "run1"]
     assert (work / "run0/loss.csv").read_text() == (work / "run1/loss.csv").read_text()
 

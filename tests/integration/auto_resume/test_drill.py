@@ -100,4 +100,4 @@ def test_the_terminal_says_once_that_there_is_no_drill(
     terminal = drilled(tmp_path, variant, *options)
     assert text in terminal
     assert len(re.findall("no drill|without its drill", terminal)) == 1, terminal
-    assert "0 restarts in process, 0 with new processes" in terminal
+    assert "no restart)" in terminal

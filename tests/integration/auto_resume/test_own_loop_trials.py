@@ -315,7 +315,7 @@ def test_a_bug_in_a_hook_gives_one_warning_and_the_plain_result(trial, tmp_path,
     assert trial(killed, script, kill_at=21) == KILLED
     (killed / "mended").touch()
     assert trial(killed, script) == 0
-    assert "continued from the memory" in read(killed)
+    assert "restored from the snapshot" in read(killed)
     assert read(out, "result") == read(killed, "result") == read(plain, "result")
 
 

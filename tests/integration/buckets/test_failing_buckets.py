@@ -27,7 +27,7 @@ def test_training_and_a_restart_go_on_while_the_server_is_away_for_a_minute_or_d
         s3.fault, back_at = lambda *_: 0, time.monotonic() + 60
         machine.train(10)
         os.kill(int(re.findall(r"STEP \d+ of (\d+)", machine.text)[-1]), 9)
-        machine.wait(lambda: "continued from the memory" in machine.text and "is not saved" in machine.text)
+        machine.wait(lambda: "resumed from step" in machine.text and "is not saved" in machine.text)
         while time.monotonic() < back_at:
             machine.train(5)
         s3.fault = lambda *_: None

@@ -256,7 +256,7 @@ def test_a_job_is_cancelled_by_its_name(cluster: Suite, tmp_path: Path) -> None:
         wait_for("its rank", lambda: cluster.status()["coordinator"]["members"].get("waits"))
         cluster.command("cancel", "waits", "--reason", "a drill")
         assert run.finish() == 130
-        assert "stopped: a drill" in run.text()
+        assert "cancelled: a drill" in run.text()
     assert "no job named nobody" in cluster.command("cancel", "nobody", code=64)
 
 

@@ -90,4 +90,4 @@ def test_shards_and_tensor_parallel_layers_continue_after_a_kill(tmp_path: Path,
         assert run.finish(170.0) == 0, run.text() + run.logs()
         assert run.text().count("the training continues after step 4") == (2 if source == "checkpoint" else 0)
     (log,) = tmp_path.rglob("rank_0.log")
-    assert log.read_text().count("step 5: continued from the memory") == (2 if source == "snapshot" else 0)
+    assert log.read_text().count("step 5: restored from the snapshot") == (2 if source == "snapshot" else 0)

@@ -109,5 +109,5 @@ def test_an_agent_that_is_told_to_end_is_not_missed(tmp_path: Path) -> None:
         wait_for("the lighthouse to forget it", lambda: len(made.status()["lighthouse"]["nodes"]) == 1)
         made.command("status", code=0)
         (node,) = wait_for("the coordinator to notice", lambda: absent(made), 60.0)
-        assert (node["state"], node["reason"]) == ("left", "its agent was told to end (SIGTERM)")
+        assert (node["state"], node["reason"]) == ("left", "its agent received SIGTERM")
         made.command("status", code=0)

@@ -113,7 +113,7 @@ train()
 @pytest.mark.parametrize(
     ("way", "ending"),
     [
-        ("resumes", r"succeeded: .* 10 restarts in process, 0 with new"),
+        ("resumes", r"succeeded: .* 10 restarts in process"),
         ("begins again", r"5 faults without progress.*ValueError: always the same"),
         ("saves again", r"4 faults without progress.*ValueError: at "),
         ("crashes", r"faults without progress.*killed by SIGSEGV, at \S*script.py:24 in train"),

@@ -43,15 +43,15 @@ def test_a_difference_stays_with_the_run_although_later_resumes_are_identical(tm
         run.finish()
         during, last = run.text().split("job first cancelled")
     assert (len(re.findall(DIFFERS, during)), during.count(": identical")) == (1, 1), during
-    assert re.search(rf"resumes: 1 identical, 1 different\nwarning: {DIFFERS}", last), last
+    assert re.search(rf"resumes: 1 identical, 1 different\)\nwarning: {DIFFERS}", last), last
     assert [each["verdict"] for each in run.why()["outcomes"]] == ["differs", "identical"]
 
     (tmp_path / "hurry").touch()
     with standalone(tmp_path, *options, script=script, name="second") as run:
         assert run.finish() == 0, run.text()
-        during, last = run.text().split("job second succeeded")
+        during, _ = run.text().split("job second succeeded")
     assert len(re.findall(r"resumed from step \d+; (not )?checked", during)) == 1, during
-    assert re.search(rf"warning: in the earlier job first, {DIFFERS}", last), last
+    assert re.search(rf"warning: in the earlier job first, {DIFFERS}", during), during
     assert re.search(rf"(?s)#1 .*{DIFFERS}.*#2 .*: identical.*second succeeded.*checked", seamark(run, "why"))
     assert "a resumed run differs in first;" in seamark(run, "report")
     assert json.loads(seamark(run, "report", "--json"))["total"]["verdicts"]["differs"] == 1

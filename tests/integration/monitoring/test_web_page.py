@@ -182,7 +182,7 @@ def test_each_of_one_and_of_200_jobs_says_what_a_fault_would_cost(tmp_path: Path
                 spec = job_spec(f"job-{number}", argv=["tracked.py", *arguments], nproc_per_node=1)
                 operator.ask(lambda n: SubmitJob(n, spec, spec.name), JobStatus, 30.0)
 
-            lines = "document.getElementById('jobs').innerText.split('a fault now repeats').length - 1"
+            lines = "document.getElementById('jobs').innerText.split('a failure now repeats').length - 1"
             submit(0)
             look("/", f"{lines} == 1 && document.body.innerText.includes('Everything works')", "1-job")
             look("/jobs/job-0", "document.querySelectorAll('#protection polyline').length == 3", "job")

@@ -128,7 +128,7 @@ def test_four_ranks_of_ddp_are_restored_with_little_more_memory_than_they_train_
         prefix=enter,
     ) as run:
         assert run.finish(300) == 0, run.text() + run.logs()
-        assert "continued from the memory of the hosts" in run.logs()
+        assert "restored from the snapshot in host memory" in run.logs()
         beyond = float(re.search(r"BEYOND (\S+)", run.logs())[1])
     assert "oom_kill 0" in (cgroup / "memory.oom_control").read_text()
     print(f"the restore of {2 * STATE // 10**6} MB took {beyond:.2f} states more than the training")

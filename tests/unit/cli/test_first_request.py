@@ -101,10 +101,10 @@ def test_a_restart_is_said_once_with_its_new_pids_also_if_no_status_has_shown_it
         assert said.count(once) == 1, said
 
 
-@pytest.mark.parametrize(("restarts", "said"), [(0, "0 restarts"), (1, "1 restart"), (2, "2 restarts")])
-def test_the_result_line_has_a_plural_unless_there_was_one_restart(restarts: int, said: str, capsys) -> None:
-    assert Follower(Lost(replace(RUNNING, state="SUCCEEDED", restarts=restarts)), "job").attach() == 0
-    assert f"{said} in process, 0 with new processes)" in capsys.readouterr().err
+def test_a_success_ends_with_one_line_that_also_names_the_final_checkpoint(capsys) -> None:
+    saved = "the newest saved state is step 7 in /data"
+    assert Follower(Lost(replace(RUNNING, state="SUCCEEDED", result="done", saved=saved)), "job").attach() == 0
+    assert capsys.readouterr().err.splitlines()[-1] == f"job job succeeded: done (1.0 s, no restart); {saved}"
 
 
 def test_a_slow_rank_is_said_once(capsys) -> None:

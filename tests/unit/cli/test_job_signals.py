@@ -35,7 +35,7 @@ def test_sigterm_leaves_time_to_save_and_a_second_one_changes_nothing() -> None:
     assert asked(signals, 1.0) == []
     assert "30 s to save" in signals.received(1.0, signal.SIGTERM)
     (stop,) = asked(signals, 1.0)
-    assert stop == StopJob(1, "job", "seamark run was told to end (SIGTERM)", PREEMPTION_GRACE, preempted=True)
+    assert stop == StopJob(1, "job", "seamark run received SIGTERM", PREEMPTION_GRACE, preempted=True)
     assert signals.received(1.1, signal.SIGTERM) == ""
     assert asked(signals, 1.1) == []
     assert signals.terminated
@@ -50,7 +50,7 @@ def test_a_stop_request_is_repeated_and_has_no_new_fields_for_an_older_coordinat
     assert isinstance(again, StopJob)
     assert again.grace == PREEMPTION_GRACE
     (plain,) = asked(signals, 10.0 + 2 * REPEAT_AFTER, heard_at=10.5 + REPEAT_AFTER, older=True)
-    assert plain == StopJob(1, "job", "seamark run was told to end (SIGTERM)")
+    assert plain == StopJob(1, "job", "seamark run received SIGTERM")
     assert b"grace" not in encode(plain)[1], "an older coordinator drops a message with a field that it does not know"
 
 

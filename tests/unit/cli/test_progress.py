@@ -4,7 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.messages import DIFFERS, IDENTICAL, CheckSummary, Incident, ResumeCheck, ResumeVerdict, Stamps
-from seamarkd.cli.run.progress import MAX_REQUESTS, SLOW, VERDICT_WAIT, Events, Recoveries, Verdicts, recovery_line
+from seamarkd.cli.run.progress import (
+    MAX_REQUESTS,
+    SLOW,
+    VERDICT_WAIT,
+    Events,
+    Recoveries,
+    Verdicts,
+    recovery_line,
+    result_line,
+)
 from support.statuses import job
 
 RUNS = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
@@ -63,6 +72,25 @@ def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
     assert recoveries.lines([incident(first_step=-1.0)]) == []
     assert [one.line for one in recoveries.lines([incident()])] == [recovery_line(incident(), 0.5)]
     assert (recoveries.lines([incident()]), recoveries.is_pending) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("changes", "known", "summary"),
+    [
+        ({}, [], "no restart"),
+        ({"incidents": 1, "restarts": 1}, [], "1 restart in process"),
+        ({"incidents": 3, "restarts": 2, "generation": 1}, [], "3 restarts, 2 in process"),
+        ({"incidents": 2, "generation": 2}, [0, 0], "2 restarts, lost 4.0 s"),
+        ({"incidents": 2, "generation": 2}, [0], "2 restarts, lost at least 2.0 s"),
+        ({"incidents": 1, "generation": 1}, [20], "1 restart, lost at least 2.0 s"),
+        ({"checks": CheckSummary(counts={IDENTICAL: 1})}, [], "no restart; resumes: 1 identical"),
+    ],
+)
+def test_the_result_sums_up_restarts_lost_time_and_verdicts(changes, known, summary):
+    recoveries = Recoveries()
+    recoveries.lines([incident(number, repeated_steps=steps) for number, steps in enumerate(known, 1)])
+    calm = replace(RUNS, state="SUCCEEDED", result="done", restarts=0, process_restarts=0, generation=0)
+    assert result_line(replace(calm, **changes), recoveries).plain.endswith(f"succeeded: done (0.0 s, {summary})")
 
 
 def test_an_attached_command_skips_earlier_restarts_and_stops_asking():

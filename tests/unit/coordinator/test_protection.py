@@ -70,12 +70,12 @@ def test_the_line_has_the_newest_step_of_each_place_with_its_age():
     job = Training()
     job.tell(directory="/ckpt", step=100)
     job.step(119, 180.0, on_other_host=117, wants_copies=True)
-    job.step(121, in_memory=120, on_other_host=117, wants_copies=True)
+    job.step(121, in_memory=120, on_other_host=117, wants_copies=True, state_bytes=10**9, memory_bytes=7 * 10**9)
     job.job.warm["n7"] = "ready"
     assert describe_protection(job.status) == (
-        "a fault now repeats 1 step · in memory: step 120, 0.0 s ago · on another host: step 117, 1.0 s ago · on the "
+        "a failure now repeats 1 step · in memory: step 120, 0.0 s ago · on another host: step 117, 1.0 s ago · on the "
         "disk: step 100, 3 min ago · a lost machine costs: 4 steps · snapshots: 16 ms each, 1.2 % of the time · "
-        "spare node: n7 is warm"
+        "host memory: 7.0 GB, for a state of 1.0 GB · spare node: n7 is warm"
     )
     assert warnings(job.status) == {}
     metrics = measure(job.core, job.now)

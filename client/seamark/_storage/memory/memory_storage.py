@@ -210,9 +210,9 @@ class MemoryStorage(Storage):
         kept = (self.kept.confirmed, self.kept.mirrored) if self.outlives else (None, None)
         in_memory, on_other_host = (version.step if version else -1 for version in kept)
         has_room, has_room_for_copies = self.has_room and self.outlives, self._room is None or self._room.mirrors
-        return KeptSnapshots(
-            in_memory, on_other_host, seconds, share, has_room, bool(self._receivers), has_room_for_copies
-        )
+        state, memory = self.footprint() if self._room and has_room else (0, 0)
+        flags = has_room, bool(self._receivers), has_room_for_copies
+        return KeptSnapshots(in_memory, on_other_host, seconds, share, *flags, state_bytes=state, memory_bytes=memory)
 
     def is_invalid(self, groups: int = 0) -> bool:
         """Returns whether NCCL may have corrupted tensors.

@@ -74,7 +74,7 @@ from seamark.integrations._core.attributes import AttributeState, Holder
 from seamark.integrations._core.frozen import FrozenWeights
 from seamark.integrations.runs.names import DIRECTORY
 from seamark.integrations.runs.run import RUN
-from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
+from seamark.integrations.runs.trainings import RecordedTraining, describe, name_protected, packed_files
 
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
@@ -227,7 +227,7 @@ class TrainerAdapter:
         script_handlers.WATCHERS.add(self._attributes)
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
-            tell_user(f"auto-resume is attached to {name}")
+            name_protected(name)
 
     def _continue_parent(self) -> None:
         if not self.saved or not self.saved.get(BETWEEN_EPOCHS):

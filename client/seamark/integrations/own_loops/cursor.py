@@ -23,7 +23,6 @@ from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
 from seamark._torch.group import own_rank
 from seamark._worker.hook_errors import contained
-from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import why_no_rank
 from seamark._worker.state_settings import Overhead
 from seamark._worker.steps import timed
@@ -33,7 +32,7 @@ from seamark.integrations.own_loops.level import Level
 from seamark.integrations.own_loops.unseen_updates import HandUpdates
 from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.run import RUN
-from seamark.integrations.runs.trainings import RecordedTraining, packed_files
+from seamark.integrations.runs.trainings import RecordedTraining, name_protected, packed_files
 
 ITERATOR_CURE = (
     "an iterator's position is saved only from the script's first next(it) on, or if the iterator is created in a "
@@ -102,7 +101,7 @@ class Cursor:
             *outer, inner = self._training_levels()
             around = f", inside the loop at {outer[0].site}" if outer else ""
             where = urls.relative(RUN.directory)
-            tell_user(f"auto-resume is attached to the loop at {inner.site}{around}, and saves to {where}")
+            name_protected(f"the loop at {inner.site}{around}, and saves to {where}")
 
     # --- saving a position ---------------------------------------------------------------------------------
 

@@ -55,6 +55,12 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
     return built | dict(settings)
 
 
+def name_protected(what: str) -> None:
+    """Tells the user to which loop or trainer auto-resume is attached, and which files are saved with its state."""
+    files = f"; {RUN.travel.description}" if RUN.travel and RUN.travel.description else ""
+    tell_user(f"auto-resume is attached to {what}{files}")
+
+
 def packed_files() -> PackedState:
     """Returns the snapshot entries for the script's files: what a resume needs to continue them, and the time."""
     files = RUN.outputs.at_snapshot()
@@ -273,12 +279,11 @@ class RecordedTraining(LoopRecord):
         if before:
             user_changes.name_unfit_schedule(state, saved, step, before, now)
 
-    def name_earlier_run(self) -> None:
-        """Tells the user how to discard the state that an earlier job has left."""
-        if own_rank() == 0 and not self._is_of_parent:
-            place = RUN.directory if self._event.loop[0] else self.directory
-            cure = f"remove {place} or use --from-scratch" if RUN.pid else f"remove {place}"
-            tell_user(f"an earlier run has left that state: to start again, {cure}")
+    @property
+    def how_to_restart(self) -> str:
+        """The sentence that says how to discard the state that an earlier job has left."""
+        place = RUN.directory if self._event.loop[0] else self.directory
+        return "To start again, use --from-scratch" if RUN.pid else f"To start again, remove {place}"
 
     def begin_rerun(self, snapshot_at: float) -> None:
         """Protects the outputs from the code that runs again with later weights."""

@@ -20,6 +20,8 @@ class SnapshotReport(Part, frozen=True):
         has_room: whether the hosts have memory for snapshots.
         wants_copies, has_room_for_copies: whether snapshots should go to other hosts, and whether they can.
         next_save: the seconds until the next save is due; -1 if that is not known.
+        state_bytes, memory_bytes: the size of the run's state, and the most that its snapshots take of a host's
+            memory; 0 if that is not known.
     """
 
     step: Count
@@ -31,6 +33,8 @@ class SnapshotReport(Part, frozen=True):
     wants_copies: bool = False
     has_room_for_copies: bool = True
     next_save: Iteration = -1
+    state_bytes: Count = 0
+    memory_bytes: Count = 0
 
 
 class KeptStep(Part, frozen=True):
@@ -51,7 +55,7 @@ class Protection(Part, frozen=True):
         is_spare_warm: it has imported the job's modules.
         dropped: why the job has less protection than it should; empty if it has all.
         host_loss: the finished steps that the loss of a host would undo, if the directory outlives it.
-        next_save: as in ``SnapshotReport``.
+        next_save, state_bytes, memory_bytes: as in ``SnapshotReport``.
         directory: the path or URL of the current run's checkpoints.
     """
 
@@ -66,3 +70,5 @@ class Protection(Part, frozen=True):
     host_loss: Iteration = -1
     next_save: Iteration = -1
     directory: Text = ""
+    state_bytes: Count = 0
+    memory_bytes: Count = 0

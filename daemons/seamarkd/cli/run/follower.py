@@ -47,18 +47,27 @@ from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
 from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.next_command import command_line, with_options
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
-from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, Returns, Verdicts, is_saving, of_job, progress_line
+from seamarkd.cli.run.progress import (
+    SECONDS,
+    Events,
+    Recoveries,
+    Returns,
+    Verdicts,
+    is_saving,
+    of_job,
+    progress_line,
+    result_line,
+)
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
-from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.views.checks import counts_line, difference_of, notes_of
+from seamarkd.views.checks import difference_of, notes_of
 from seamarkd.views.protection import warnings
 from seamarkd.views.text import styled, user_name
 
@@ -362,11 +371,10 @@ class Follower:
                 self._verdicts.hold(recoveries.lines(answer.incidents), time.monotonic())
         self._show_recoveries(status)
 
-    def _sum_up_resumes(self, status: JobStatus) -> None:
-        """Prints the number of verdicts by outcome, and repeats the run's first difference."""
+    def _repeat_differences(self, status: JobStatus) -> None:
+        """Repeats the run's first difference."""
         if status.checks is None:
             return
-        self._print(counts_line(status.checks.counts))
         step = status.checks.continues_from
         for difference in (inherited_difference(self.earlier_jobs(), step) if step else "", difference_of(status)):
             if difference not in status.result:
@@ -450,15 +458,9 @@ class Follower:
         self._show_notes(status)
         good = status.state == "SUCCEEDED"
         self._show_last_recoveries(status)
-        colour = "green" if good else "red"
-        # A restart with new processes may have replaced one rank, or all.
-        with_new = max(status.process_restarts, status.generation)
-        restarts = f"{counted(status.restarts, 'restart')} in process, {with_new} with new processes"
-        counts = f"{status.running_for:.1f} s, {restarts}"
-        result = styled(f"job {status.job} ", (status.state.lower(), colour), f": {status.result} ({counts})")
-        # As in a traceback, the cause of a failure comes last.
-        has_failed = status.state in FAILED_STATES
-        self._print("" if has_failed else result)
+        result, has_failed = result_line(status, self._recoveries), status.state in FAILED_STATES
+        # As in a traceback, the cause of a failure comes last. So does the summary of a success.
+        self._print("" if has_failed or good else result)
         if status.log_tail and has_failed and not self._has_shown_cause(status):
             self._print(LOG_TAIL)
             for text in status.log_tail:
@@ -467,7 +469,7 @@ class Follower:
         total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
-        self._sum_up_resumes(status)
+        self._repeat_differences(status)
         if status.incidents:
             self._print(f"the cause and the cost of each restart: seamark why {status.job}")
         self._print(result if has_failed else "")
@@ -477,10 +479,14 @@ class Follower:
         # With an option that has stopped the job, the same command would stop again.
         left_out = ["--from-scratch", *([STOP_OPTION] if f"{STOP_OPTION} has stopped" in status.result else [])]
         command = command_line([word for word in sys.argv if word not in left_out]) if self._continue_hint else ""
-        for text in saved_lines(status, command, terminated=self._signals.terminated):
+        lines = saved_lines(status, command, terminated=self._signals.terminated)
+        lines = [text for text in lines if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT]
+        if good and len(lines) == 1:
+            result.append(f"; {lines.pop()}")
+        for text in lines:
             if text.startswith(GOES_ON) and status.state == "ABORTED" and re.search(REFUSED_AGAIN, status.result):
                 continue  # The same command would be refused again.
-            self._print(text if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT else "")
+            self._print(text)
             self._print_suggestion(text)
             if text.startswith(GOES_ON):
                 if STOP_OPTION in left_out:
@@ -489,6 +495,7 @@ class Follower:
                     self._print("leave out --from-scratch, which would delete that state")
                 # The same command is not enough for a script that names its directory by the time.
                 self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
+        self._print(result if good else "")
         if status.result.startswith(HOSTS_MISSING) or (has_failed and outages.UNREACHABLE in status.result):
             return UNREACHABLE
         if self._has_own_cluster and status.state == "CANCELLED" and CTRL_C not in status.result:

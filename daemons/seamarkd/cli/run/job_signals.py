@@ -31,7 +31,7 @@ SHORTEST_GRACE = 0.1
 """The min grace period in seconds. ``--shutdown-timeout 0`` uses it, because 0 in `StopJob` selects the default."""
 MAX_IGNORED = 3
 """The number of unanswered signal requests, while other replies arrive, after which an agent is assumed too old."""
-SIGTERM = "seamark run was told to end (SIGTERM)"
+SIGTERM = "seamark run received SIGTERM"
 CTRL_C = "Ctrl-C"
 CTRL_C_SETTING = "SEAMARK_CTRL_C"
 INTERRUPT, TERMINATE = "interrupt", "terminate"

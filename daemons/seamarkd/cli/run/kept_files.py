@@ -45,7 +45,9 @@ def output_variables(
     """
     if AUTO_RESUME not in env or not (checkpoint_dir or env.get(CHECKPOINT_DIR)):
         if copies or included or excluded:
-            raise click.UsageError("outputs are copied only with --auto-resume and --checkpoint-dir: add these options")
+            raise click.UsageError(
+                "outputs are copied only with --auto-resume and --checkpoint-dir: add what is missing"
+            )
         return {}
     variables = {JOB_FILES: os.pathsep.join(map(os.path.abspath, own_files))} | _switch(env, COPY_OUTPUTS, copies)
     for name, given in ((INCLUDE_OUTPUTS, included), (EXCLUDE_OUTPUTS, excluded)):
@@ -59,7 +61,7 @@ def output_variables(
 def compile_cache_variables(env: Mapping[str, str], checkpoint_dir: str | None, keeps: bool | None) -> dict[str, str]:
     """Returns the variable for ``--keep-compile-cache``. Raises click.UsageError if it is invalid or has no effect."""
     if keeps and (AUTO_RESUME not in env or not (checkpoint_dir or env.get(CHECKPOINT_DIR))):
-        raise click.UsageError("--keep-compile-cache needs --auto-resume and --checkpoint-dir: add these options")
+        raise click.UsageError("--keep-compile-cache needs --auto-resume and --checkpoint-dir: add what is missing")
     return _switch(env, KEEP_COMPILE_CACHE, keeps)
 
 

@@ -13,7 +13,7 @@ from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
 from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
-from seamarkd.views.checks import verdict_line
+from seamarkd.views.checks import counts_line, verdict_line
 from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
@@ -83,7 +83,9 @@ class Recoveries:
         self._last: JobStatus | None = None
         self._requests, self._asked_at_step = 0, -1
         self._first_step: JobStatus | None = None
-        self._step_seconds = 0.0
+        self._step_seconds = self._lost = 0.0
+        self._measured = 0
+        """The number of restarts whose whole cost is in ``_lost``."""
 
     @property
     def is_pending(self) -> bool:
@@ -100,6 +102,10 @@ class Recoveries:
         """Whether a job with checks has recovered, and no request has followed. Its verdict comes soon."""
         last = self._last
         return last is not None and last.checks is not None and last.recovered > self.reported and not self._requests
+
+    def lost_time(self, restarts: int) -> str:
+        """Describes the time that the job's ``restarts`` have lost. Returns an empty string if none of it is known."""
+        return f"lost {'at least ' if self._measured < restarts else ''}{in_words(self._lost)}" if self._lost else ""
 
     def observe(self, status: JobStatus) -> None:
         """Records new restarts, and measures the average step time between restarts."""
@@ -141,6 +147,10 @@ class Recoveries:
             for one in new
             if has_recovered(one)
         ]
+        for one in filter(has_recovered, new):
+            steps = max(0, repeated_steps(one))
+            self._lost += pause(one) + steps * self._step_seconds
+            self._measured += not is_lower_bound(one) and (steps == 0 or self._step_seconds > 0)
         has_succeeded = is_checked and last is not None and last.state == "SUCCEEDED"
         if has_succeeded and new and not has_recovered(new[-1]) and (step := restored_step(new[-1])) > 0:
             lines.append(Resumed(new[-1].number, step, f"resumed from step {step}"))
@@ -200,19 +210,36 @@ def has_recovered(incident: Incident) -> bool:
     return any(stamps.first_step >= 0 for stamps in incident.stamps.values()) and pause(incident) > 0
 
 
+def is_lower_bound(incident: Incident) -> bool:
+    """Whether no host has kept its memory, so that the coordinator counts the repeated steps, and may miss some."""
+    return all(stamps.repeated_steps < 0 for stamps in incident.stamps.values())
+
+
 def recovery_line(incident: Incident, step_seconds: float) -> str:
     """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
     step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
     resumed = f"resumed from step {step}" if step >= 0 else "restarted"
-    # If no host has kept its memory, the count comes from the coordinator, which may have missed the last steps.
-    is_lower_bound = all(stamps.repeated_steps < 0 for stamps in incident.stamps.values())
+    may_be_more = is_lower_bound(incident)
     if steps <= 0:
-        return f"{resumed}; lost {in_words(paused)}" + (", plus any steps that it repeats" if is_lower_bound else "")
-    parts = (
-        f"a pause of {in_words(paused)} and {'at least ' if is_lower_bound else ''}{counted(steps, 'repeated step')}"
-    )
+        return f"{resumed}; lost {in_words(paused)}" + (", plus any steps that it repeats" if may_be_more else "")
+    parts = f"a pause of {in_words(paused)} and {'at least ' if may_be_more else ''}{counted(steps, 'repeated step')}"
     total = f"about {in_words(paused + steps * step_seconds)}: " if step_seconds > 0 else ""
     return f"{resumed}; lost {total}{parts}"
+
+
+def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
+    """Describes how a job has ended, with its restarts, the time that they have lost, and the verdicts on them."""
+    # A restart with new processes may have replaced one rank, or all.
+    with_new = max(status.process_restarts, status.generation)
+    count = max(status.incidents, status.restarts, with_new)
+    restarts = counted(count, "restart") if count else "no restart"
+    if status.restarts:
+        restarts += " in process" if status.restarts == count and not with_new else f", {status.restarts} in process"
+    facts = ", ".join(filter(None, (f"{status.running_for:.1f} s", restarts, recoveries.lost_time(count))))
+    if verdicts := counts_line(status.checks.counts) if status.checks else "":
+        facts += f"; {verdicts}"
+    state = status.state.lower(), "green" if status.state == "SUCCEEDED" else "red"
+    return styled(f"job {status.job} ", state, f": {status.result.removeprefix('stopped: ')} ({facts})")
 
 
 def activity(status: JobStatus) -> str:

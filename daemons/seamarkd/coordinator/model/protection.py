@@ -120,7 +120,17 @@ class JobProtection:
         loss = max(0, report.step - max(report.on_other_host, disk.step, 0))
         left = max(0, round(report.next_save - (now - self._reported_at))) if report.next_save >= 0 else -1
         cost = report.seconds, report.share
-        return Protection(kept, repeats, report.wants_copies, *cost, dropped=dropped, host_loss=loss, next_save=left)
+        return Protection(
+            kept,
+            repeats,
+            report.wants_copies,
+            *cost,
+            dropped=dropped,
+            host_loss=loss,
+            next_save=left,
+            state_bytes=report.state_bytes,
+            memory_bytes=report.memory_bytes,
+        )
 
     def _steps(self, disk: Disk) -> dict[str, int]:
         report = self._report or SnapshotReport(0)

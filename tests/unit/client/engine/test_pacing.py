@@ -108,7 +108,7 @@ def test_the_summary_counts_the_hooks():
     line = pacing.summary(state=1000, memory=3000, saves=0, has_replicas=False)
     assert pacing.is_measured
     assert "500.0 ms. Seamark takes 2.8 % of the time in all, of which 0.8 % is for its hooks" in line
-    assert line.endswith("a fault repeats up to 200 steps (25.0 s)")
+    assert line.endswith("a failure repeats up to 200 steps (25.0 s)")
 
 
 def test_the_credit_ends_after_200_snapshots_however_cheap_they_are():

@@ -54,7 +54,7 @@ def check_resume(trial, script: Path) -> None:
     assert trial(plain := script.parent / "plain", script, resumes=False) == 0, read(plain)
     assert [trial(out := script.parent / "out", script, kill_at=15), trial(out, script)] == [KILLED, 0], read(out)
     assert (read(out, "result"), notes(out)) == (read(plain, "result"), [])
-    assert "continued from the memory" in read(out)
+    assert "restored from the snapshot" in read(out)
 
 
 def test_an_iterator_resumes_although_its_loader_is_dropped(trial, script: Path) -> None:

@@ -54,7 +54,8 @@ def capacities(memory):
     return [slot.capacity for slot in slots_in(memory.within("0"))[0] if slot.capacity]
 
 
-def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_path, monkeypatch, capsys):
+def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO", "seamark")
     may_grow, threads = threading.Event(), []
 
     def grow(*arguments, original=SnapshotSlot.grow):
@@ -72,7 +73,7 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
             settle(state)
     assert (threads, len(capacities(memory))) == (["seamark-slots"] * 3, 3)
     line = "the state has 487.5 kB; snapshots take 1.5 MB of a host's memory, and checkpoints up to 1.9 MB of disk"
-    assert capsys.readouterr().err.count(line) == 1
+    assert caplog.text.count(line) == 1
 
 
 def priority_of(name):

@@ -55,11 +55,11 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
     if run.may_go_back:
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
-    if travel.is_on and own_rank() == 0 and len(states) == 1:
+    if travel.is_on and own_rank() == 0 and not travel.description:
         places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
-        tell_user(
-            f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} with each "
-            "checkpoint, and a new machine gets them back (--exclude-output, --no-copy-outputs)"
+        travel.description = (
+            f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} "
+            "(--exclude-output, --no-copy-outputs)"
         )
     return travel.is_on
 
