@@ -22,8 +22,9 @@ from seamarkd.config.settings import KEYS
 
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = {
-    "start": "Start",
-    "train": "Train",
+    "guide": "Guide",
+    "start": "Background",
+    "train": "Details",
     "operate": "Operate",
     "data": "Advanced",
     "reference": "Reference",
@@ -35,12 +36,12 @@ ELSEWHERE = {
     "CONTRIBUTING.md": "internals",
     "benchmarks/README.md": "internals",
     "benchmarks/methods.md": "internals",
-    "docs/compatibility.md": "operate",
+    "docs/compatibility.md": "internals",
     "docs/frameworks.md": "train",
     "tests/gpu/simulator/README.md": "internals",
     **{
         f"docs/train/{page}.md": "data"
-        for page in ("checkpoints", "in-process", "live-state", "replicas", "without-daemons")
+        for page in ("checkpoints", "in-process", "live-state", "replicas", "track", "without-daemons")
     },
 }
 """The parts of the pages that are not in the folder of their part."""

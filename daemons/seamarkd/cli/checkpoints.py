@@ -54,7 +54,7 @@ def checkpoints() -> None:
       seamark checkpoints delete s3://bucket/run             a finished run
 
     To go back to a step, or to start a new run from one, see --resume-step and --resume-from of seamark run
-    (docs/train/changes.md).
+    (docs/guide/changes.md).
     """
 
 

@@ -46,7 +46,7 @@ STATUS_TIMEOUT = 2.0
 """Seconds to wait for the status of a daemon. A missing answer is a result, too."""
 SEVERAL_NODES = (
     "If you have no standing cluster, run this command on every host with --master-addr and --node-rank, or under srun "
-    "with one task per node (docs/start/several-hosts.md)"
+    "with one task per node (docs/guide/hosts.md)"
 )
 
 

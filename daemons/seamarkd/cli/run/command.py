@@ -134,7 +134,7 @@ def run(
       seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
 
     \b
-    To change a run and continue it (docs/train/changes.md):
+    To change a run and continue it (docs/guide/changes.md):
       seamark run --standalone --auto-resume --resume-from runs/a train.py --epochs 6
       seamark run --standalone --auto-resume --resume-from runs/a --resume-step 1200 --skip-steps 1250:1260 train.py
 
@@ -145,7 +145,7 @@ def run(
       seamark run --standalone --auto-resume -- yolo train model=yolo11n.pt data=coco.yaml
 
     \b
-    On several hosts, with the same command and SEAMARK_SECRET on each (docs/start/several-hosts.md):
+    On several hosts, with the same command and SEAMARK_SECRET on each (docs/guide/hosts.md):
       seamark run --nnodes 2 --node-rank $N --master-addr gpu-01 --nproc-per-node 8 --auto-resume train.py
       srun seamark run --nproc-per-node 8 --auto-resume train.py
 

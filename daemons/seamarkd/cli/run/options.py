@@ -110,7 +110,7 @@ _OPTIONS = (
         is_flag=True,
         help="With --auto-resume or seamark.track: kill one rank after about a dozen steps, print the pause and "
         "whether the resumed run is the same, and train on. That happens once for a run, and counts as no "
-        "failure (docs/start/drill.md).",
+        "failure (docs/guide/start.md).",
     ),
     click.option(
         "--stop-if-different",
@@ -200,7 +200,7 @@ _OPTIONS = (
         type=PathOrBucket(),
         help="With --auto-resume: start a new run from the latest checkpoint of the stopped or finished run in this "
         "place. What you have changed applies, such as the number of epochs or the learning rate "
-        "(docs/train/changes.md). The same command again continues the new run.",
+        "(docs/guide/changes.md). The same command again continues the new run.",
     ),
     click.option(
         "--resume-step",
