@@ -35,6 +35,7 @@ ELSEWHERE = {
     "CHANGELOG.md": "reference",
     "CONTRIBUTING.md": "internals",
     "benchmarks/README.md": "internals",
+    "benchmarks/daemons.md": "internals",
     "benchmarks/methods.md": "internals",
     "docs/compatibility.md": "internals",
     "docs/frameworks.md": "train",

@@ -53,7 +53,7 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 15
           resources:
-            requests: {cpu: "4", memory: 16Gi} # with room for snapshots: docs/train/track.md
+            requests: {cpu: "4", memory: 16Gi} # with room for snapshots: docs/train/snapshots.md
             # limits: {nvidia.com/gpu: 8} # a pod for each host with GPUs
           volumeMounts:
             - {name: settings, mountPath: /etc/seamark, readOnly: true}

@@ -95,9 +95,9 @@ _OPTIONS = (
     click.option(
         "--auto-resume",
         is_flag=True,
-        help="Resume an unchanged script from a snapshot after a failure, and write a checkpoint at SIGTERM. Works "
-        "with custom loops (docs/train/own-loops.md), installed packages, and the trainers of transformers, "
-        "TRL, Lightning or torchtitan.",
+        help="Resume an unchanged script from a snapshot after a failure, and save its state at SIGTERM. Works "
+        "with custom loops, installed packages, and the trainers of transformers, TRL, Lightning or torchtitan "
+        "(docs/guide/start.md).",
     ),
     click.option(
         "--require-resume",
