@@ -191,6 +191,16 @@ def share_a_core(plan: Plan, settings: Record, directory: Path) -> Record:
             job.stop(STOP_DEADLINE)
 
 
+def has_started_over(run: Record) -> bool:
+    """Whether a system had nothing to resume from. lm-resiliency has written nothing when its host is lost."""
+    return sum(number == 0 for number, *_ in run.get("steps", ())) > 1
+
+
+def bits_after_new_start(plan: Plan, settings: Record, directory: Path) -> list[str] | None:
+    """The right result of a run that starts over after its first fault, and so begins with other values."""
+    return train("nothing", sys.executable, plan, settings | {"sleep": 0.0, "earlier_faults": 1}, directory).get("bits")
+
+
 def evaluate(workload: Record) -> tuple[Systems, list[str]]:
     """The costs in each round of each system that has the right result, and what went wrong with the others."""
     found: dict[str, list[Costs]] = {}
@@ -200,7 +210,7 @@ def evaluate(workload: Record) -> tuple[Systems, list[str]]:
         for system, run in turn["runs"].items():
             if error := run.get("error") or plain.get("error") or (system == "seamark" and cpu.get("error")):
                 errors[system] = error
-            elif run["bits"] != plain["bits"]:
+            elif run["bits"] != (workload.get("bits_after_new_start") if has_started_over(run) else plain["bits"]):
                 errors[system] = "the final bits differ from those of the run without protection"
             elif system != "nothing":
                 both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
@@ -231,7 +241,7 @@ def described(workload: Record, systems: Systems, errors: Sequence[str]) -> str:
     if systems:
         said.append(
             f"A step without protection takes {next(iter(systems.values()))[0].step:.3f} s. "
-            "Each system in the tables ends with the bits of the run without protection."
+            "Each system in the tables ends with the bits of a run without protection."
         )
         said += paragraphs(systems)
     if shared := [turn["cpu"] for turn in workload["rounds"] if "plain" in turn.get("cpu", {})]:
@@ -321,6 +331,8 @@ def main(
                         system, pythons[system], plan, settings, work / f"{name}-{system}-{number}"
                     )
                     click.echo(f"{name}, {system}: " + (done.get("error") or f"{done['seconds']:.0f} s"), err=True)
+            if any(has_started_over(done) for turn in turns for done in turn["runs"].values()):
+                workloads[-1]["bits_after_new_start"] = bits_after_new_start(plan, settings, work / f"{name}-new-start")
     records = {"versions": run.facts["versions"] | versions, "workloads": workloads}
     run.finish("", records, failed=show(workloads, svg_path))
 

@@ -123,7 +123,7 @@ class LargeState:
 
     def __init__(self) -> None:
         # After a kill it begins with other values, so the final bits are right only if each byte was restored.
-        first = rank + ranks * len(list(Path().glob("failed-*")))
+        first = rank + ranks * (len(list(Path().glob("failed-*"))) + getattr(plan, "earlier_faults", 0))
         shape = (plan.megabytes * 2**18 // TENSORS,)
         self._large = nn.ParameterList(torch.full(shape, first + index / TENSORS) for index in range(TENSORS))
         self._small = nn.Linear(4, 1)
