@@ -88,3 +88,16 @@ def test_only_systems_with_the_right_bits_are_drawn(tmp_path: Path, bits: str, c
     result = CliRunner().invoke(whole_run.main, ["--redraw", f"{tmp_path}/a.json", "--svg", f"{tmp_path}/a.svg"])
     assert (result.exit_code, "bits differ" in result.output) == (code, bool(code))
     assert ("dcp.async_save" in ElementTree.parse(tmp_path / "a.svg").getroot().itertext()) == (not code)
+
+
+@pytest.mark.parametrize(("bits", "is_right"), [("of a new start", True), ("plain", False)])
+def test_a_system_that_starts_over_must_end_like_a_new_start(bits: str, is_right: bool) -> None:
+    runs = {
+        "nothing": {"bits": ["plain"], "steps": steps({})},
+        "dcp": {"bits": [bits], "steps": steps({})[:33] + steps({})},
+    }
+    workload = {
+        "bits_after_new_start": ["of a new start"],
+        "rounds": [{"plan": dataclasses.asdict(PLAN), "runs": runs}],
+    }
+    assert ("dcp" in whole_run.evaluate(workload)[0]) == is_right
