@@ -22,7 +22,7 @@ APPENDED = ("csv", "jsonl", "tensorboard")
 OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-\d\b")
 """The paths in templates/writers.py.jinja. A note about one of them may be a true warning."""
 PROGRESS = re.compile(
-    r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( To start again, [^.]*)?$"
+    r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
     r"|step \d+: (restored|the state is saved)|shares GPU|the run keeps its output|the script is started again"
     r"|step \d+ is not saved: its write has not ended"
 )

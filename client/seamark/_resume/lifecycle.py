@@ -73,7 +73,7 @@ class LoopRecord:
 
     @property
     def how_to_restart(self) -> str:
-        """The sentence that says how to discard the state that an earlier job has left, if any is needed."""
+        """The clause that says how to discard the state that an earlier job has left, if any is needed."""
         return ""
 
     def open(self, *, has_begun: bool) -> None:

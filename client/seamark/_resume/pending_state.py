@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,13 +20,15 @@ from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_if_alone, tell_user
 from seamark._worker.suspects import SUSPECTS
 
+log = logging.getLogger("seamark.track")
+
 
 class PendingState:
     """A saved state that has been found but not loaded yet. All ranks must construct it and call its methods together.
 
     Args:
         how_to_change: the sentence that says how to apply settings that the saved ones replace.
-        how_to_restart: the sentence that says how to discard a state that an earlier job has left, if any.
+        how_to_restart: the clause that says how to discard a state that an earlier job has left, if any.
 
     Attributes:
         saved: Seamark's metadata in the state.
@@ -60,7 +63,7 @@ class PendingState:
             saved = self.saved.get("first_settings", {})
             name_continuation(self._step, self._where, wanted, saved, how_to_change, how_to_restart)
         else:
-            tell_if_alone(f"step {self._step}: restored from {self._where}")
+            tell_if_alone(f"step {self._step}: restored from {self._where}", log)
 
     def pass_loop(self) -> None:
         """Loads the saved weights for the code after a loop that is skipped because it had already finished."""

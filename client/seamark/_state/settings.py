@@ -130,8 +130,9 @@ def name_continuation(
     ]
     settings = f", with its original settings: {some(replaced, '; ')}" if replaced else ""
     text = f"the training continues from step {step}, which is saved in {directory}{settings}"
+    text += f"; {how_to_restart}" if how_to_restart else ""
     # The cure comes last, because it may end with the options for a command.
-    tell_user(". ".join(filter(None, (text, how_to_restart, cure if replaced else ""))))
+    tell_user(f"{text}. {cure}" if replaced else text)
 
 
 def _hyperparameters(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:

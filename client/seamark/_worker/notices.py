@@ -69,13 +69,13 @@ def log_only(text: str) -> None:
             _write_to_rank_log(without_passwords(" ".join(text.split())))
 
 
-def tell_if_alone(text: str) -> None:
+def tell_if_alone(text: str, logger: logging.Logger = log) -> None:
     """Reports an event for which ``seamark run`` prints a line of its own. Without daemons, it is a warning."""
     with contextlib.suppress(MissingEnvironmentError):
         if not WorkerEnvironment.for_reports().alone:
             log_only(text)
             return
-    log.warning("%s", text)
+    logger.warning("%s", text)
 
 
 def _write_to_rank_log(line: str) -> None:

@@ -142,7 +142,7 @@ def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -
 def test_a_later_job_goes_on_although_the_script_gets_other_arguments(tmp_path: Path) -> None:
     line = f"{ALONE} only bug $$"
     in_shell(tmp_path, line, "--max-restarts", "0", code=1)
-    assert "To start again, " in in_shell(tmp_path, line, "--max-restarts", "0", code=1)
+    assert "to start again, " in in_shell(tmp_path, line, "--max-restarts", "0", code=1)
     assert steps_of(tmp_path, "only") == [*range(6), 5]
 
 

@@ -281,9 +281,9 @@ class RecordedTraining(LoopRecord):
 
     @property
     def how_to_restart(self) -> str:
-        """The sentence that says how to discard the state that an earlier job has left."""
+        """The clause that says how to discard the state that an earlier job has left."""
         place = RUN.directory if self._event.loop[0] else self.directory
-        return "To start again, use --from-scratch" if RUN.pid else f"To start again, remove {place}"
+        return f"to start again, remove {place}{' or use --from-scratch' if RUN.pid else ''}"
 
     def begin_rerun(self, snapshot_at: float) -> None:
         """Protects the outputs from the code that runs again with later weights."""
