@@ -138,7 +138,7 @@ _CONFLICTS = {
     "checkpoints=resumed scaler compile clipping=value optimizer=Adafactor second_optimizer=Adafactor "
     "optimizer=Rprop second_optimizer=Rprop",
     "parallelism=accelerate": "scaler",
-    # With workers, such a loader gets a warning, and test_packages.py covers it.
+    # With workers, such a loader gets a warning, and test_package_trials.py covers it.
     "data=endless": "parallelism=accelerate workers",
     "device=gpu": "compile",  # The simulated GPUs lack it.
     "checkpoints=resumed": "stages",
