@@ -26,7 +26,7 @@ MIX = {"kill": 0.45, "hang": 0.1, "preemption": 0.3, "lost host": 0.15}
 TIMEOUT_AS_RUN, DEFAULT_TIMEOUT, SHORT_TIMEOUT = 10.0, 600.0, 60.0
 """Seconds until a blocked rank is restarted: as measured, by default with Seamark and with NCCL, and if shortened."""
 USUAL_INTERVAL = 1800.0
-"""Seconds between two blocking saves of a script that nobody has tuned."""
+"""The checkpoint interval in seconds of the baseline with a blocking ``torch.save``."""
 SNAPSHOT_CPU = 0.01
 """A step that takes so many seconds of CPU time more than the median has a snapshot."""
 

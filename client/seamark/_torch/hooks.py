@@ -32,7 +32,7 @@ compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get
 
 @never_compiled
 def _call_outside_compiler(function: Callable[[Any], object], argument: Any) -> None:
-    """Saves decorating each function anew, which would slow down every recorded step."""
+    """Calls ``function`` outside the compiler. Decorating each hook instead would slow down recorded steps."""
     function(argument)
 
 
