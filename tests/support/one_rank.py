@@ -17,7 +17,6 @@ import pytest
 
 from seamark._base.environment import MEMORY_FD
 from seamark._base.system_calls import memfd_create
-from seamark._torch import background
 from seamark._torch.torch_threads import wait_for_torch_threads
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
@@ -114,20 +113,12 @@ def new_process() -> None:
     wait_for_writes()
 
 
-def wait_for_background_threads() -> None:
-    """Waits for the work that a worker's exit would end, and that must not reach into the next test or job."""
-    for done in list(background._running):
-        assert done.acquire(timeout=60), "a background thread does not end"
-        done.release()
-
-
 def end_job() -> bool:
     """Makes the last save, and returns whether it had no error. The next run has an empty memory."""
     from seamark._storage.last_save import save_all
     from seamark._worker.host_memory import host_memory
 
     new_process()
-    wait_for_background_threads()
     saved = save_all(host_memory(), ranks_have_ended=True)
     os.dup2(empty := memfd_create(MEMFD_NAME), int(os.environ[MEMORY_FD]))
     os.close(empty)
@@ -156,14 +147,20 @@ def _no_sigterm_is_left() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
+@pytest.fixture(autouse=True)
+def _no_memory_is_left() -> Iterator[None]:
+    """A worker keeps its job's memory. Once a test has closed that, the descriptor's number belongs to another file."""
+    yield
+    if user_stops := sys.modules.get("seamark._worker.user_stops"):
+        user_stops._memory = None
+
+
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[HostMemory]:
     """The job's memory on this host, as a keeper gives it to a worker."""
     fd = memfd_create(MEMFD_NAME)
     monkeypatch.setenv(MEMORY_FD, str(fd))
     yield HostMemory(fd)
-    # A thread that still allocates a buffer would enlarge the next file that gets this descriptor's number.
-    wait_for_background_threads()
     os.close(fd)
 
 
