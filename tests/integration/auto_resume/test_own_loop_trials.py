@@ -58,6 +58,22 @@ def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, 
     assert after in read(tmp_path)
 
 
+def test_a_loop_over_callbacks_that_save_is_no_training(trial, tmp_path: Path, script: Path) -> None:
+    setup = """\
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+for pre_train in (lambda: torch.set_printoptions(1), lambda: get_optimizer_state_dict(model, optimizer), int):
+    pre_train()
+assert str(torch.tensor(0.5)) == "tensor(0.5)"
+total = 0.0
+"""
+    script.write_text(SCRIPT.replace("total = 0.0\n", setup))
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    assert (trial(tmp_path, script, kill_at=13), trial(tmp_path, script)) == (KILLED, 0), read(tmp_path)
+    assert read(tmp_path, "result") == read(plain, "result")
+    assert "the loop at train.py:7" not in read(tmp_path)
+
+
 def test_a_temporary_file_at_the_begin_of_an_epoch_is_no_output(trial, tmp_path: Path, script: Path) -> None:
     script.write_text(
         "import tempfile\n" + SCRIPT.replace("    for step", "    tempfile.TemporaryFile()\n    for step")

@@ -402,6 +402,9 @@ class Tracker:
         if gpu.is_capturing():
             unseen_updates.tell_of_capture()
             return
+        # A resume would skip the iterations of a loop that has only saved, such as a loop over callbacks.
+        if unseen_updates.is_for_state_dict():
+            return
         levels = self.levels
         for level in levels:
             level.weights.clear()

@@ -99,6 +99,12 @@ def place_of_update(*, has_optimizer: bool) -> tuple[str, str]:
     return os.path.basename(path) + (f":{line}" if line else ""), why
 
 
+def is_for_state_dict() -> bool:
+    """Returns whether ``torch.distributed.checkpoint`` makes this update, only to create the optimizer's state."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return "torch.distributed.checkpoint.state_dict" in modules
+
+
 def tell_of_capture() -> None:
     """Warns that ``optimizer.step()`` was captured in a CUDA graph, whose replays get no snapshots."""
     tell_unprotected(
