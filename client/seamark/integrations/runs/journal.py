@@ -1,8 +1,10 @@
 """Tracks what earlier attempts of a run wrote, and which of those files rerun setup code may see and change.
 
 An *output* is a path that the run created, and changed after its setup code. A directory with only a few small text
-files from setup, such as a copy of the configuration, is also an output. Downloaded datasets and other jobs' files are
-not. The journal records only writes, so it does not grow when setup code scans many files.
+files from setup, such as a copy of the configuration, is also an output, and so is the checkpoint of step 0.
+Downloaded datasets and other jobs' files are not.
+
+The journal records only writes, so it does not grow when setup code scans many files.
 """
 
 from __future__ import annotations
@@ -40,6 +42,8 @@ class Journal:
         first: the first write event of each path.
         marks: the set of paths for each value of ``Marked.mark``.
         has_updated: whether any attempt has finished its setup code.
+        initial_checkpoints: the checkpoints that setup code has saved as the first of a training loop's series, and
+            the directories above them.
     """
 
     def __init__(self, events: list[Event], absolute: Callable[[str], str] = str) -> None:
@@ -55,14 +59,31 @@ class Journal:
             known = self.first.setdefault(path, event)
             # Another rank may have been quicker to note the same file.
             known.is_new |= event.is_new and event.stage == known.stage
-            for each in (path, *ancestors(path)):
-                self._last_stages[each] = max(event.stage, self._last_stages.get(each, 0))
+            self._note_change(path, event.stage)
         # What training writes is an output, also if the code between two loops reads it.
         self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.stage.is_training}
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
         self._last_writes = {
             absolute(each.path) for each in last if each.stage.is_training and each.kind != "checkpoint"
         }
+        self.initial_checkpoints: set[str] = set()
+        for path in self._first_of_series():
+            self.initial_checkpoints.update((path, *ancestors(path)))
+            # Setup code that found this file would load it, instead of taking the same path as the first time.
+            if os.path.lexists(path):
+                self._note_change(path, self.first[path].stage + 1)
+
+    def _note_change(self, path: str, stage: int) -> None:
+        for each in (path, *ancestors(path)):
+            self._last_stages[each] = max(stage, self._last_stages.get(each, 0))
+
+    def _first_of_series(self) -> Iterator[str]:
+        """Yields the checkpoints of setup code whose names differ only in numbers from one of the following loop."""
+        saves = {path: each for path, each in self.first.items() if each.kind == "checkpoint" and each.is_new}
+        series = {(each.phase, pattern_of(each.path)) for each in saves.values() if each.stage.is_training}
+        for path, each in saves.items():
+            if (each.phase + 1, pattern_of(each.path)) in series and path not in self.marks["input"]:
+                yield path
 
     def has(self, path: str) -> bool:
         """Whether the run has written a path, or anything in it."""

@@ -39,7 +39,7 @@ only.
 RESUMED = "resumed"
 """The name of the `Note` that tells a launcher process that its ranks have resumed, which ends its replay."""
 REMOVED_LATER = "removed after its loop"
-"""The name of the `Note` with a file that one training loop has written and a later one has removed."""
+"""The name of the `Note` with a file that an earlier stage has written and a training loop has removed."""
 CLOCK_SLACK = 2.0
 """The tolerance in seconds for coarse file system timestamps."""
 
@@ -210,12 +210,14 @@ class Outputs:
         self._hide((later | carried) - self._made_again - set(self.writers.threads.earlier), markers)
 
     def _remove_again(self, snapshot_at: float) -> None:
-        """Removes the files that an earlier loop has just written again, and that the script removed in skipped steps.
+        """Removes the files that repeated code has just written again, and that the script removed in skipped steps.
 
-        A restart repeats the end of each earlier loop. With rotating checkpoints, its last ones would otherwise stay.
+        A restart repeats the setup and the end of each earlier loop. Their rotated checkpoints would otherwise stay.
         """
         for note in self._removed_later:
-            stage = self._written.get(path := self._record.absolute(note.value), self.stage)
+            stage = Stage(self._written.get(path := self._record.absolute(note.value), self.stage))
+            if not stage.is_training and path not in self.journal.initial_checkpoints:
+                continue
             if note.at < snapshot_at and stage < self.stage and not self.journal.is_changed_after(path, stage):
                 with contextlib.suppress(OSError):
                     discard(path)
@@ -460,7 +462,7 @@ class Outputs:
         self.writers.note_emptied(path)
         first = self.journal.first.get(path)
         written = Stage(self._written.get(path, first.stage if first else self.stage))
-        if written.is_training and self.stage.is_training and written < self.stage:
+        if self.stage.is_training and written < self.stage:
             self._record.add(Note(REMOVED_LATER, self._record.portable(path)))
         if len(self._removed) < MOST_PATHS and (self.stage.is_training or not os.path.isdir(path)):
             self._removed.add(path)

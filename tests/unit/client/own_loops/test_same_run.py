@@ -48,6 +48,19 @@ def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
     assert read(out).count("downloads") == 1
 
 
+@pytest.mark.parametrize("rotate", ["pass", "shutil.rmtree(f'out/step{epoch}')"], ids=["kept", "rotated"])
+def test_the_checkpoint_of_step_0_is_an_output(trial, tmp_path, script, rotate):
+    set_up = """\
+def save(number):
+    os.makedirs(f"out/step{number}")
+    torch.save(number, f"out/step{number}/state.pt")
+os.makedirs("out", exist_ok=True)
+assert not os.listdir("out")
+save(0)"""
+    write(script, set_up, end=f"save(epoch + 1); {rotate}")
+    check_same_tree(trial, tmp_path, script)
+
+
 def test_a_later_job_in_the_same_runs_keeps_its_files(trial, tmp_path, script):
     write(script, SET_UPS["counted"] + "; print('sees', sorted(glob.glob('runs/1/*')))", end=SAVE)
     leave_on_disk(trial, out := tmp_path / "out", script)
