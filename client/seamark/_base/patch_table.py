@@ -14,7 +14,7 @@ class When(StrEnum):
     """The processes in which a patch applies. A library is patched only after the script has imported it."""
 
     WORKER = "Every worker"
-    STANDBY = "Preloading, standby and replacement processes"
+    STANDBY = "Preloading, spare and replacement processes"
     AUTO = "`--auto-resume`"
     RESUME = "`--auto-resume`, when resuming"
     CHILD = "`--auto-resume`, in child processes"
@@ -129,7 +129,7 @@ TEMPORARY = (
           "torch.distributed.Work.wait torch.cuda.Stream.wait_event", "_worker/compute_time.py", When.SNAPSHOTS,
           "Separate compute time from waiting, in about two steps a second."),
     Patch("importlib._bootstrap._load_unlocked", "keeper/imports/import_log.py", When.WORKER,
-          "Record the script's imports for standby processes."),
+          "Record the script's imports for spare processes."),
     Patch("builtins.__import__ torch._C._cuda_init?", "keeper/standby/import_ahead.py", When.STANDBY,
           "Check the imports that were done in advance, and keep them from initializing CUDA."),
     Patch("os.environ.__class__", "keeper/imports/preload.py", When.STANDBY,
@@ -168,7 +168,7 @@ TEMPORARY = (
           When.AUTO, "Restore the sample order and skip completed batches."),
     Patch(f"{_LIGHTNING}.loggers.csv_logs.ExperimentWriter.save {_LIGHTNING}.callbacks.ModelCheckpoint.file_exists "
           f"{_LIGHTNING}.cli.SaveConfigCallback.overwrite", "integrations/_lightning/files.py", When.AUTO,
-          "Write the same files as an uninterrupted run."),
+          "Write the same files as an undisturbed run."),
     Patch(f"{_LIGHTNING}.loops.{{_FitLoop.run,_TrainingEpochLoop.on_advance_end}} "
           f"{_LIGHTNING}.strategies.Strategy.save_checkpoint", "integrations/lightning.py", When.CALLBACK,
           "Report progress, and keep a long save from counting as a hang."),

@@ -17,7 +17,7 @@ from obstore.exceptions import PermissionDeniedError
 
 from seamark._objects.services import QUESTION_TIMEOUT, google_token, uses_google_defaults
 
-COST = "each checkpoint that Seamark deletes is still billed, and by default it writes at least 288 a day"
+COST = "each checkpoint that Seamark deletes is still billed, and by default it writes one every 5 to 30 minutes"
 CURE = "Use a bucket without that, or save less often with SEAMARK_SAVE_EVERY"
 
 
