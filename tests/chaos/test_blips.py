@@ -128,7 +128,7 @@ def test_after_a_blip_a_kill_and_the_loss_of_the_same_host_are_handled(two_hosts
     two_hosts.network.mend()
     master.train(10)
     assert two_hosts.finish() == result_in(torchrun(SCRIPT))
-    assert "2 with new processes" in master.text
+    assert " s, 2 restarts" in master.text
 
 
 def test_a_replacement_and_a_stop_end_a_wait_that_has_no_limit(two_hosts: TwoHosts) -> None:

@@ -116,7 +116,7 @@ class Day:
 
         text = " ".join(self.hosts.command("why", "day", "--incident", str(self.generation)).split())
         date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(told["at"]))
-        said = re.search(rf"{date} ({cause}).* state: (step {logged.step}.*) pause: (.*)", text)
+        said = re.search(rf"{date} ({cause}).* state: (step {logged.step}.*) pause: (.*? next \w+)", text)
         assert said, text
         self.hosts.wait("the page", lambda: all(part in self.page("/jobs/day") for part in said.groups()))
 

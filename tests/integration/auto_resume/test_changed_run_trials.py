@@ -225,7 +225,7 @@ def test_several_runs_in_the_place_are_listed(home):
 
 def test_an_ignored_edit_names_the_option(home):
     assert [home.run(kill_at=IN_SECOND_EPOCH), home.run(lr=0.5)] == [KILLED, 0]
-    assert re.search(r"lr is 0.02, not 0.5\..*, run the command with --resume-from _seamark-", home.text)
+    assert re.search(r"lr is 0.02, not 0.5;.*, run the command with --resume-from _seamark-", home.text)
 
 
 def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home):

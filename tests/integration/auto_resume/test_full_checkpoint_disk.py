@@ -45,7 +45,7 @@ def test_a_disk_that_suffices_for_the_script_suffices_with_seamark(
     with disk_of(tmp_path / "d", size) as disk, training(tmp_path, disk, "0") as run:
         assert run.finish(200) == 0, run.text()
         assert said in run.text(), run.text()
-        assert "0 with new processes" in run.text(), run.text()
+        assert " s, no restart" in run.text(), run.text()
     assert (tmp_path / "result").read_text() == undisturbed
 
 
@@ -57,7 +57,7 @@ def test_checkpoints_give_way_when_another_program_fills_the_disk(tmp_path: Path
         hold.unlink()
         assert run.finish(200) == 0, run.text()
         assert "keeps fewer checkpoints" in run.text(), run.text()
-        assert "0 with new processes" in run.text(), run.text()
+        assert " s, no restart" in run.text(), run.text()
         assert (disk.view / "filling/blocks").exists()
     assert (tmp_path / "result").read_text() == undisturbed
 

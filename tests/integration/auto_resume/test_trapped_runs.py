@@ -47,7 +47,7 @@ def test_the_printed_command_resumes_without_the_likely_variable(tmp_path: Path,
     terminal, env = failed_job(tmp_path, loop, "cache")
     assert TRAPPED in terminal
     assert re.search(r"The likely cause is the saved value of [\w.]+\.table_name \(", terminal), terminal
-    assert "2 with new processes" in terminal
+    assert " s, 2 restarts" in terminal
     assert "to go on from there" not in terminal
     assert re.search(r"step 1[01]\b", follow_advice(tmp_path, terminal, env))
 

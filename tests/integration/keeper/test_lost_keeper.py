@@ -234,7 +234,7 @@ def test_a_keeper_that_is_killed_while_it_imports_is_started_again(importing: Ru
     life(importing, 0)
     end(importing, 0, 0)
     assert importing.finish() == 0, importing.text()
-    assert "1 with new processes" in importing.text(), "it is charged"
+    assert " s, 1 restart" in importing.text(), "it is charged"
 
 
 def test_so_is_one_that_takes_the_place_of_another(cluster: Suite, importing: Run) -> None:

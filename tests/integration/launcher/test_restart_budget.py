@@ -30,5 +30,5 @@ def test_torch_save_gives_restarts_back_and_what_was_there_before_does_not(tmp_p
     options = (*TORCH, "--restart-policy", "any-failed", "--max-restarts", "1", "--checkpoint-dir", str(checkpoints))
     with standalone(tmp_path, *options, script=script) as run:
         assert run.finish() == 1, run.text() + run.logs()
-        assert "3 with new processes" in run.text()
+        assert " s, 3 restarts" in run.text()
         assert "the 1 restart of --max-restarts is used up (" in run.text()

@@ -80,7 +80,7 @@ def test_each_rank_gets_a_signal_once_and_none_is_ended_by_it(two: Suite, tmp_pa
             ]
             (tmp_path / "finish").touch()
             assert run.finish() == 0, run.text()
-            assert "0 with new processes" in run.text()
+            assert " s, no restart" in run.text()
             assert attached.wait(30.0) == 0, "what it could not print changes nothing"
     finally:
         run.close()

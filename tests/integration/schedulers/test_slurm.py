@@ -457,6 +457,7 @@ from pathlib import Path
 signal.signal(signal.SIGUSR1, lambda *_: None)
 signal.signal(signal.SIGUSR2, lambda *_: None)
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+print("the handlers are set", flush=True)
 while not Path("finish").exists():
     time.sleep(0.05)
 """
@@ -467,7 +468,7 @@ def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tm
     (tmp_path / "train.py").write_text(HEARING)
     example = ("--array=1-2", "--nodes=1", "--nodelist=n1", "slurm_suite.sbatch")
     array = Job(slurm, tmp_path, example, "--nproc-per-node", "1", "train.py")
-    array.wait_for("both", lambda: all("rank 0 pid" in array.text(task) for task in (1, 2)))
+    array.wait_for("both", lambda: all("the handlers are set" in array.text(task) for task in (1, 2)))
     slurm.command("scancel", "--signal=USR1", f"{array.number}_1")
     array.wait_for("SIGUSR1", lambda: "SIGUSR1 was given to 1 of 1 ranks" in array.text(1))
     slurm.command("scancel", "--batch", "--signal=USR2", f"{array.number}_2")
