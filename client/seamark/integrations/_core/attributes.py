@@ -2,7 +2,8 @@
 
 One rule covers counters, histories, accumulated metrics and weight averages: an attribute made of builtins and tensors
 is saved once it differs from its value at the start of the run. Tensors always count as changed. Unchanged attributes
-keep the value that the new process gives them, which may be a different file descriptor or start time.
+keep the value that the new process gives them, which may be a different file descriptor or start time. The items
+of a ``defaultdict`` may also be plain objects, such as meters, because its factory can create them again.
 
 Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. If an opaque
 attribute is replaced, the verdict on a resume names it.
@@ -25,7 +26,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
-from seamark._state.variables import first_use, leave_out
+from seamark._state.variables import first_use, kinds, leave_out
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
@@ -104,7 +105,7 @@ class AttributeState:
                 continue
             first = self._first.get(path)
             # Avoid traversing a large object again in each step.
-            now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value)
+            now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value, first)
             if now.has_tensors:
                 GROWTH.measure(path, now.tensor_bytes, functools.partial(self._is_unbounded, path, value))
             if not now.is_opaque:
@@ -218,16 +219,19 @@ class _Reading(NamedTuple):
     has_tensors: bool = False
     is_opaque: bool = False
     tensor_bytes: int = 0
+    defaultdicts: Collection[Any] = ()
 
 
-def _read(thing: Any) -> _Reading:
+def _read(thing: Any, first: _Reading | None = None) -> _Reading:
+    """Encodes an attribute. ``first`` is its reading at the start of the run, which a new process has too."""
     if type(thing) in SCALARS:
         return _Reading(thing, thing)
-    encoder = _Encoder()
+    encoder = _Encoder(first.defaultdicts if first else ())
     try:
-        return _Reading(thing, encoder.encoded(thing), encoder.has_tensors, tensor_bytes=encoder.tensor_bytes)
+        value = encoder.encoded(thing)
     except (_Opaque, RecursionError):
         return _opaque(thing)
+    return _Reading(thing, value, encoder.has_tensors, False, encoder.tensor_bytes, encoder.defaultdicts)
 
 
 def _opaque(thing: Any) -> _Reading:
@@ -240,10 +244,19 @@ class _Opaque(Exception):
 
 
 class _Encoder:
-    """Prepares a value for ``pack``: scalars, and tuples that begin with a type's name. Tensors are not copied."""
+    """Prepares a value for ``pack``: scalars, and tuples that begin with a type's name. Tensors are not copied.
 
-    def __init__(self) -> None:
+    Args:
+        with_objects: the ``defaultdict``s whose items may be plain objects.
+
+    Attributes:
+        defaultdicts: those that were encoded, and whose factory is no builtin.
+    """
+
+    def __init__(self, with_objects: Collection[Any]) -> None:
         self.has_tensors, self.tensor_bytes = False, 0
+        self.defaultdicts: list[Any] = []
+        self._with_objects = set(map(id, with_objects))
         self._room = float(MOST_VALUES)
 
     def encoded(self, value: Any) -> Any:
@@ -256,7 +269,10 @@ class _Encoder:
             items = list(value) if set(map(type, value)) <= SCALARS else [self.encoded(item) for item in value]
             return kind.__name__, items, getattr(value, "maxlen", None)
         if kind in MAPPINGS.values():
-            pairs = [[self.encoded(key), self.encoded(item)] for key, item in value.items()]
+            if kind is defaultdict and value.default_factory not in (None, *FACTORIES.values()):
+                self.defaultdicts.append(value)
+            encode_item = self._item_of_factory if id(value) in self._with_objects else self.encoded
+            pairs = [[self.encoded(key), encode_item(item)] for key, item in value.items()]
             return kind.__name__, pairs, getattr(getattr(value, "default_factory", None), "__name__", None)
         if issubclass(kind, np.generic | np.ndarray) and value.dtype.kind in "biufc":
             self._use(value.size / 100)
@@ -267,6 +283,15 @@ class _Encoder:
         if kind.__name__ in ("Generator", "Random", "RandomState") and (generator := as_value(value)):
             return "generator", self.encoded(generator.state_dict()), None
         raise _Opaque
+
+    def _item_of_factory(self, item: Any) -> Any:
+        kind = type(item)
+        is_plain = kinds.parts_of(kind) == (kinds.ATTRIBUTES,) and kinds.kind_of(item) is kinds.Kind.OPEN
+        if not is_plain or issubclass(kind, (type, *TRACKED)):
+            return self.encoded(item)
+        # The factory knows the new process's device.
+        own = {name: self.encoded(each) for name, each in vars(item).items() if type(each) is not torch.device}
+        return "object", own, kind.__qualname__
 
     def _use(self, room: float) -> None:
         self._room -= room
@@ -295,7 +320,13 @@ def decoded(saved: Any, present: Any = None) -> Any:
             # A defaultdict makes the inner container as the script wants it.
             with contextlib.suppress(KeyError):
                 inner = before[key]
-            present[key] = decoded(item, inner)
+            if type(item) not in SCALARS and item[0] == "object" and item[2] != type(inner).__qualname__:
+                SUSPECTS.add_lost([f"the {item[2]} at {key!r}"], "the factory of its defaultdict creates another class")
+            else:
+                present[key] = decoded(item, inner)
+        return present
+    if kind == "object":
+        vars(present).update({name: decoded(each, vars(present).get(name)) for name, each in content.items()})
         return present
     if kind == "numpy":
         dtype, shape, is_scalar = detail
