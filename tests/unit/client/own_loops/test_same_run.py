@@ -61,6 +61,15 @@ save(0)"""
     check_same_tree(trial, tmp_path, script)
 
 
+def test_a_script_that_reads_its_curves_is_told_that_they_are_split(trial, tmp_path, script):
+    set_up = "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter('board')"
+    write(script, set_up, step="board.add_scalar('total', total, 4 * epoch + step)")
+    script.write_text(script.read_text() + "board.close()\nopen(glob.glob('board/*')[0], 'rb').close()\n")
+    assert (trial(calm := tmp_path / "calm", script), notes(calm)) == (0, [])
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
+    assert "reads TensorBoard's files in board, where each restart has begun a new one" in read(tmp_path)
+
+
 def test_a_later_job_in_the_same_runs_keeps_its_files(trial, tmp_path, script):
     write(script, SET_UPS["counted"] + "; print('sees', sorted(glob.glob('runs/1/*')))", end=SAVE)
     leave_on_disk(trial, out := tmp_path / "out", script)
