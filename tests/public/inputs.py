@@ -53,3 +53,36 @@ def language_model(data: Path) -> None:
     torch.manual_seed(0)
     torch.save(GPT(config).state_dict(), data / "gpt/lit_model.pth")
     write(data / "tasks.json", [{"instruction": text, "output": text[4:]} for text in sentences(48)])
+
+
+def chat_model(data: Path) -> None:
+    """A tiny Qwen2 in the format of transformers, with a token for each byte, and instructions."""
+    import torch
+    from tokenizers.pre_tokenizers import ByteLevel
+    from transformers import Qwen2Config, Qwen2ForCausalLM, Qwen2Tokenizer
+
+    special = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
+    vocabulary = {token: at for at, token in enumerate([*special, *sorted(ByteLevel.alphabet())])}
+    write(data / "qwen/vocab.json", vocabulary)
+    write(data / "qwen/merges.txt", "#version: 0.2\n")
+    Qwen2Tokenizer(vocabulary, [], extra_special_tokens=special).save_pretrained(data / "qwen")
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": len(vocabulary)}
+    config = Qwen2Config(**sizes, num_attention_heads=2, num_key_value_heads=2, attention_dropout=0.1, eos_token_id=0)
+    torch.manual_seed(0)
+    Qwen2ForCausalLM(config).save_pretrained(data / "qwen")
+    write(data / "tasks.json", [{"instruction": text, "input": "", "output": text[4:]} for text in sentences(96)])
+    write(data / "dataset_info.json", {"tasks": {"file_name": "tasks.json"}})
+
+
+def tokens(data: Path) -> None:
+    np.random.default_rng(0).integers(0, 64, 3200, np.uint16).tofile(data / "tokens.npy")
+
+
+def molecules(data: Path) -> None:
+    """Distorted water molecules with random energies and forces, in the extended XYZ format."""
+    chance, lines = np.random.default_rng(0), []
+    for _ in range(80):
+        lines += ["3", f"Properties=species:S:1:pos:R:3:REF_forces:R:3 REF_energy={chance.normal():.4f}"]
+        for atom, row in zip("OHH", np.eye(3, 6) + chance.normal(0, 0.1, (3, 6)), strict=True):
+            lines.append(" ".join([atom, *map(str, row)]))
+    write(data / "water.xyz", "\n".join(lines) + "\n")

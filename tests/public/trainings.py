@@ -16,6 +16,10 @@ class Training(NamedTuple):
     command: str
     make_inputs: Callable[[Path], None] = lambda _: None
     curves: str = ""
+    moves: bool = False
+    """Whether the kill repeats at least a quarter of the steps, and the job after SIGTERM finds an empty machine."""
+    named: tuple[str, str] | None = None
+    """A part of the paths that are known to differ, and the warning that the terminal must have for them."""
 
 
 YOLO = "yolo train model=yolo11n.yaml data=data/boxes.yaml epochs=4 close_mosaic=2 imgsz=64 batch=4 nbs=8 device=cpu"
@@ -36,8 +40,43 @@ OF_COMPOSER = (
     "importlib_metadata==8.9.0 mosaicml-cli==0.7.5 argcomplete arrow backoff gql==3.5.3 graphql-core==3.2.6 "
     "prompt_toolkit==3.0.36 questionary==2.0.1 ruamel.yaml termcolor validators wcwidth websockets==11.0.3 rich==13.9.4"
 )
+OF_TRAINER = (
+    "--use_cpu true --ddp_backend gloo --output_dir out --num_train_epochs 4 --per_device_train_batch_size 2 "
+    "--gradient_accumulation_steps 2 --learning_rate 1e-3 --lora_dropout 0.1 --logging_steps 2 --eval_strategy steps "
+    "--eval_steps 7 --save_steps 24 --report_to tensorboard"
+)
+LLAMA_FACTORY = (
+    "-m llamafactory.launcher --stage sft --do_train --model_name_or_path data/qwen --template qwen --dataset tasks "
+    f"--finetuning_type lora --val_size 0.1 --plot_loss --overwrite_output_dir {OF_TRAINER}"
+)
+SWIFT = (
+    "-m swift.cli.sft --model data/qwen --model_type qwen2 --template qwen --dataset data/tasks.json "
+    f"--torch_dtype float32 --split_dataset_ratio 0.1 {OF_TRAINER}"
+)
+PLOTS = "/images/", "it gets only a part of the curves"
+TORCHTUNE = f"tune run --standalone --nproc-per-node 2 full_finetune_distributed --config {PROGRAMS}/torchtune.yaml"
+MACE = (
+    "-m mace.cli.run_train --name water --train_file data/water.xyz --E0s average --hidden_irreps 4x0e --max_ell 1 "
+    "--correlation 2 --batch_size 4 --max_num_epochs 6 --ema --swa --start_swa 4 --device cpu --distributed "
+    "--launcher torchrun"
+)
+
+
+def on_two_ranks(requirements, words, *more, **options) -> Training:
+    return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True)
+
 
 TRAININGS = {
+    "llamafactory": on_two_ranks("llamafactory==0.9.5", LLAMA_FACTORY, inputs.chat_model, "out"),
+    "olmo": on_two_ranks("ai2-olmo-core==3.0.0", PROGRAMS / "with_olmo.py", inputs.tokens),
+    "swift": on_two_ranks("ms-swift==4.6.0 torch==2.13.0", SWIFT, inputs.chat_model, "out", named=PLOTS),
+    "sbert": on_two_ranks("sentence-transformers[train]==6.3.0", PROGRAMS / "with_sbert.py", inputs.chat_model, "out"),
+    "torchtune": Training(
+        "torchtune==0.6.1 torchao==0.10.0 torchvision", TORCHTUNE, inputs.chat_model, "out", moves=True
+    ),
+    "neuralforecast": on_two_ranks("neuralforecast==3.3.0", PROGRAMS / "with_forecast.py", curves="lightning_logs"),
+    "mace": on_two_ranks("mace-torch==0.3.17 torch==2.13.0", MACE, inputs.molecules),
+    "monai": on_two_ranks("monai==1.6.2 pytorch-ignite torch==2.13.0", PROGRAMS / "with_monai.py", curves="out"),
     "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.images),
     "open_clip": Training(OF_CLIP, f"python {CLIP}", inputs.images),
     "open_clip-2": Training(OF_CLIP, f"{TWO_RANKS} {CLIP}", inputs.images),

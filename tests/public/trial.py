@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import time
+import zlib
 from pathlib import Path
 
 from public.trainings import TWO_RANKS, Training
@@ -14,7 +15,7 @@ from seamark.verifying.digests import digests_of
 from seamark.verifying.output_files import contents_of
 from support.curves import curves_in
 
-STOPPED, LONGEST_RUN = 143, 400
+STOPPED, LONGEST_RUN = 143, 900
 OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
 OF_A_START = re.compile(r"\d[-_\d]{9,}")
 """A date in the name of a file."""
@@ -26,10 +27,12 @@ def run(home: Path, command: str, **variables) -> int:
     if not work.exists():
         shutil.copytree(home / "data", work / "data")
     paths = filter(None, [str(Path(__file__).with_name("site-packages")), os.environ.get("PYTHONPATH")])
-    variables |= dict.fromkeys(["PUBLIC_RECORDS", "XDG_STATE_HOME"], records) | {
-        "XDG_CACHE_HOME": home.parent / "cache"
-    }
+    (records / "home").mkdir(exist_ok=True)
     variables |= {
+        "PUBLIC_RECORDS": records,
+        "HOME": records / "home",
+        "XDG_STATE_HOME": records / "home/.local/state",
+        "XDG_CACHE_HOME": records / "home/.cache",
         "PYTHONPATH": os.pathsep.join(paths),
         "OMP_NUM_THREADS": 1,
     }
@@ -51,6 +54,13 @@ def run(home: Path, command: str, **variables) -> int:
     return job.returncode
 
 
+def numbers_in(path: Path) -> dict[str, object]:
+    """The numbers in a file. A shard of a distributed checkpoint and an array without a header count as bytes."""
+    if path.suffix in (".distcp", ".npy"):
+        return {"bytes": zlib.crc32(path.read_bytes())}
+    return contents_of(path)
+
+
 def results(records: Path, curves: str) -> dict[str, object]:
     """The final weights of each rank, the names of the files, the numbers in these, and the points below ``curves``."""
     found = {path.name: path.read_text()[-40:] for path in records.glob("weights-*")}
@@ -58,7 +68,7 @@ def results(records: Path, curves: str) -> dict[str, object]:
         name = OF_A_START.sub("DATE", str(path.relative_to(records / "work")))
         if path.is_file() and not name.startswith("data/") and ".tfevents." not in name:
             found[name] = found.get(name, 0) + 1
-            found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", contents_of(path)).items()}
+            found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", numbers_in(path)).items()}
         elif curves and path.is_dir() and f"{name}/".startswith(f"{curves}/"):
             found |= {f"{name}: point {number}": point for number, point in enumerate(curves_in(path))}
     return found
@@ -74,25 +84,37 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         (home / "data").mkdir(parents=True, exist_ok=True)
         training.make_inputs(home / "data")
         if run(home, training.command):
-            return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-1500:]}"
+            return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-6000:]}"
         disturbed.rename(plain)
     passes = (plain / "passes").stat().st_size
     words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
+    shares = {"PUBLIC_KILL": 0.43, "PUBLIC_SIGTERM": 0.87}
+    if training.moves:
+        words = f"--checkpoint-dir {disturbed}/checkpoints --copy-outputs {words}"
+        # Repeated passes count too.
+        shares = {"PUBLIC_LAST_SNAPSHOT": 0.1, "PUBLIC_KILL": 0.49, "PUBLIC_SIGTERM": 1.05}
+    failures = {name: int(share * passes) for name, share in shares.items()}
     command = f"seamark run --standalone --auto-resume --max-restarts 1 {words}"
-    codes = [run(home, command, PUBLIC_KILL=int(0.43 * passes), PUBLIC_SIGTERM=int(0.87 * passes))]
+    codes = [run(home, command, **failures)]
     if codes == [STOPPED]:
+        if training.moves:
+            shutil.rmtree(disturbed / "work")
+            shutil.rmtree(disturbed / "home")
         codes.append(run(home, command))
     terminal = (disturbed / "terminal").read_text(errors="replace")
     notes = dict.fromkeys(
         re.findall(
-            r"^note: (?!resuming from|the run keeps|the training continues from).*|Not restored.*",
+            r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*",
             terminal,
             re.MULTILINE,
         )
     )
     expected, found = results(plain, training.curves), results(disturbed, training.curves)
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
+    if training.named and training.named[1] in terminal:
+        differing = [name for name in differing if training.named[0] not in name]
     repeated = (disturbed / "passes").stat().st_size - passes
     lines = [f"exit codes {codes}; {repeated} of {passes} backward passes repeated; {len(expected)} values", *notes]
     lines += [f"{name}: {found.get(name)} instead of {expected.get(name)}" for name in differing[:8]]
-    return codes == [STOPPED, 0] and not differing and repeated < int(0.43 * passes), "\n  ".join(lines)
+    has_resumed = (0.25 * passes if training.moves else 0) <= repeated < failures["PUBLIC_KILL"]
+    return codes == [STOPPED, 0] and not differing and has_resumed, "\n  ".join(lines)
