@@ -4,18 +4,19 @@
 #   scripts/provision.sh postgresql -- scripts/test.sh tests/unit/coordinator
 #   scripts/provision.sh all -- scripts/test.sh tests/integration/monitoring
 #
-# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs python-tests, or all.
-# g++, chromium, systemd and Python's tests are installed on the system, which needs root. The others are unpacked into a
-# temporary directory, because their packages would start servers. seaweedfs, with rclone, comes from conda-forge.
+# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite python-tests, all.
+# g++, chromium, fuse, systemd and Python's tests are installed on the system, which needs root. The others are unpacked into
+# a temporary directory, because their packages would start servers. seaweedfs, with rclone, comes from conda-forge, and
+# azurite from npm.
 set -euo pipefail
 
-usage() { sed -n '2,9s/^# \?//p' "$0"; }
+usage() { sed -n '2,10s/^# \?//p' "$0"; }
 
 names=()
 while [[ ${1:---} != -- ]]; do
     case $1 in
         -h | --help) usage && exit ;;
-        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs python-tests) ;;
+        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite python-tests) ;;
         *) names+=("$1") ;;
     esac
     shift
@@ -34,6 +35,16 @@ if [[ " ${names[*]} " == *" seaweedfs "* ]] && ! has weed; then
     PATH+=:$place/env/bin "$0" "${names[@]}" -- "$@"
     exit
 fi
+if [[ " ${names[*]} " == *" azurite "* ]] && ! has azurite-blob; then
+    has npm || { echo "provision.sh: install npm, or put azurite-blob on the PATH" >&2 && exit 69; }
+    echo "== getting azurite"
+    place=$(mktemp -d)
+    trap 'rm -rf "$place"' EXIT
+    npm install --silent --global --prefix "$place" azurite
+    [[ -x $place/bin/azurite-blob ]]
+    PATH+=:$place/bin "$0" "${names[@]}" -- "$@"
+    exit
+fi
 installed=()
 unpacked=()
 for name in "${names[@]}"; do
@@ -42,7 +53,8 @@ for name in "${names[@]}"; do
         systemd) has systemd-analyze || installed+=(systemd) ;;
         postgresql) has initdb || compgen -G "/usr/lib/postgresql/*/bin/initdb" >/dev/null || unpacked+=(postgresql) ;;
         prometheus | pgbouncer | bindfs) has "$name" || unpacked+=("$name") ;;
-        seaweedfs) ;;
+        fuse) has fusermount3 || installed+=(fuse3) ;;
+        seaweedfs | azurite) ;;
         python-tests)
             version=$(python3 -c 'import sys; print(*sys.version_info[:2], sep=".")')
             python3 -c 'import test.test_grammar' 2>/dev/null || installed+=("libpython$version-testsuite")

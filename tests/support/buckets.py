@@ -184,7 +184,7 @@ def azurite():
     import email.utils
     import hmac
 
-    require(shutil.which("azurite-blob"), "Azurite is missing: npm install -g azurite")
+    require(shutil.which("azurite-blob"), "Azurite is missing: scripts/provision.sh azurite")
     (port,), key = free_ports(1), base64.b64encode(SECRET.encode()).decode()
     access = f"AccountName=dummy;AccountKey={key};BlobEndpoint=http://127.0.0.1:{port}/dummy"
 
