@@ -500,7 +500,7 @@ for step in range(3):
     script.write_text(SCRIPT.partition("total")[0] + loop)
     assert trial(tmp_path, script, kill_at=7) == KILLED
     assert trial(tmp_path, script) == 0
-    assert "step 2: continued" in read(tmp_path)
+    assert "step 2: restored" in read(tmp_path)
 
 
 LAZY_NOISE = """

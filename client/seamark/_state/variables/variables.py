@@ -411,14 +411,14 @@ class Variables:
         for name in iterators.keys() - self._named:
             if not _may_restart_at_iter(iterators[name]):
                 self._named.add(name)
-                tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
+                tell_user(f"a snapshot does not have the position of {name}, so after a failure it begins again: {cure}")
 
     def _name(self, losses: Mapping[Path, str]) -> None:
         new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}
         self._named |= new.keys()
         for why in dict.fromkeys(new.values()):
             names = tuple(name for name in new if new[name] == why)
-            tell_user(f"a fault would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+            tell_user(f"a failure would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
 
 
 def _is_other_number(before: float, now: object) -> bool:

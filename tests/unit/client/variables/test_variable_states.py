@@ -163,7 +163,7 @@ def test_what_cannot_be_kept_is_named_before_the_fault_and_once(change, why: str
         replaced.append(dict(root))
         change(root)
         saving.packed(tuple)
-    assert caplog.text.count(f"a fault would lose what the loop puts into {why}") == 1
+    assert caplog.text.count(f"a failure would lose what the loop puts into {why}") == 1
 
 
 def test_weights_without_a_place_end_the_job() -> None:
@@ -279,7 +279,7 @@ def test_a_suspect_hides_no_other_loss_in_the_same_variable(caplog) -> None:
     for items in (iter("a"), iter("b")):
         root["source"] = [queue.Queue(), items]
         found.packed(tuple)
-    assert "a fault would lose what the loop puts into root['source']" in caplog.text
+    assert "a failure would lose what the loop puts into root['source']" in caplog.text
 
 
 def test_an_iterator_that_may_begin_a_new_pass_by_itself_is_only_a_suspect(caplog) -> None:
