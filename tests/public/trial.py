@@ -17,7 +17,7 @@ from support.curves import curves_in
 
 STOPPED, LONGEST_RUN = 143, 900
 OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
-OF_A_START = re.compile(r"\d[-_\d]{9,}")
+OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?")
 """A date in the name of a file."""
 
 
