@@ -53,7 +53,7 @@ SWIFT = (
     "-m swift.cli.sft --model data/qwen --model_type qwen2 --template qwen --dataset data/tasks.json "
     f"--torch_dtype float32 --split_dataset_ratio 0.1 {OF_TRAINER}"
 )
-PLOTS = "/images/", "it gets only a part of the curves"
+PLOTS = "/images/", "has only a part of the curves"
 TORCHTUNE = f"tune run --standalone --nproc-per-node 2 full_finetune_distributed --config {PROGRAMS}/torchtune.yaml"
 MACE = (
     "-m mace.cli.run_train --name water --train_file data/water.xyz --E0s average --hidden_irreps 4x0e --max_ell 1 "

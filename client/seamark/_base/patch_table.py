@@ -106,6 +106,8 @@ PERMANENT = (
           "Continue the original run in the experiment tracker."),
     Patch("tensorboard.summary.writer.event_file_writer.EventFileWriter.{__init__,add_event,close}",
           "integrations/runs/loggers.py", When.AUTO, "Truncate event files on resume, so each point appears once."),
+    Patch("tensorboard.backend.event_processing.event_accumulator.EventAccumulator.__init__",
+          "integrations/runs/loggers.py", When.AUTO, "Warn a script that reads only one of the run's event files."),
     Patch("optuna.trial.Trial.__init__", "integrations/runs/loggers.py", When.AUTO,
           "Add the trial's parameters to the run's fingerprint."),
     Patch("transformers.Trainer.train", "integrations/_transformers/loop.py", When.AUTO, "Attach to the trainer."),

@@ -194,8 +194,6 @@ def _before_read(path: str, given: Any) -> None:
     RUN.before_read(path)
     if RUN.outputs.is_hidden(path):
         raise FileNotFoundError(errno.ENOENT, HIDDEN, given)
-    if ".tfevents." in path:
-        RUN.outputs.before_reading_events(path)
     if RUN.outputs.is_own(path):
         # A script may read the copy of its configuration back.
         if not path.endswith((".yaml", ".yml")):

@@ -24,6 +24,7 @@ from seamark.integrations.runs.run import RUN
 
 LATER_RUN = "after a rollback"
 """Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
+EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
 
 _counts = Counter[str]()
 _trials: list[weakref.ref[Any]] = []
@@ -35,6 +36,7 @@ def install() -> None:
         "wandb": _patch_wandb,
         "mlflow.tracking.client": _patch_mlflow,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
+        EVENT_READER: lambda module: after_call(module.EventAccumulator, "__init__", _name_partial_curves),
         "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
     }
     for name, apply in patches.items():
@@ -192,3 +194,15 @@ def _patch_tensorboard(module: Any) -> None:
     patch(kind, "add_event", add_event)
     after_call(kind, "__init__", follow)
     after_call(kind, "close", lambda writer: setattr(writer, "closed", True))
+
+
+def _name_partial_curves(reader: Any) -> None:
+    """Warns if an ``EventAccumulator`` reads a single file in a directory that an earlier attempt has written to."""
+    if RUN.pid != os.getpid() or not os.path.isfile(path := getattr(reader, "path", "")):
+        return
+    directory = os.path.dirname(os.path.realpath(path))
+    if any(os.path.dirname(each) == directory and os.path.exists(each) for each in RUN.outputs.journal.marks["events"]):
+        tell_user(
+            f"the script reads a single file of TensorBoard in {os.path.relpath(directory)}, where each restart has "
+            "begun a new one. A plot of that file has only a part of the curves, but TensorBoard shows them whole"
+        )

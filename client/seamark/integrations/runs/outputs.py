@@ -313,15 +313,6 @@ class Outputs:
                 "its result may differ from that of an undisturbed run: give each training loop its own file"
             )
 
-    def before_reading_events(self, path: str) -> None:
-        """Warns if the script reads one of TensorBoard's files in a directory that an earlier attempt has written."""
-        directory = os.path.dirname(path)
-        if any(os.path.dirname(each) == directory and os.path.exists(each) for each in self.journal.marks["events"]):
-            tell_user(
-                f"the script reads TensorBoard's files in {os.path.relpath(directory)}, where each restart has begun a "
-                "new one. If it reads only one file, as for a plot, it gets only a part of the curves"
-            )
-
     # --- what the script changes ---------------------------------------------------------------------------
 
     def is_protected(self, path: str, *, is_checkpoint: bool = False) -> bool:

@@ -64,10 +64,11 @@ save(0)"""
 def test_a_script_that_reads_its_curves_is_told_that_they_are_split(trial, tmp_path, script):
     set_up = "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter('board')"
     write(script, set_up, step="board.add_scalar('total', total, 4 * epoch + step)")
-    script.write_text(script.read_text() + "board.close()\nopen(glob.glob('board/*')[0], 'rb').close()\n")
+    plot = "from tensorboard.backend.event_processing.event_accumulator import EventAccumulator as Reader"
+    script.write_text(f"{script.read_text()}board.close()\n{plot}\nReader(glob.glob('board/*')[0]).Reload()\n")
     assert (trial(calm := tmp_path / "calm", script), notes(calm)) == (0, [])
     assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
-    assert "reads TensorBoard's files in board, where each restart has begun a new one" in read(tmp_path)
+    assert "reads a single file of TensorBoard in board, where each restart has begun a new one" in read(tmp_path)
 
 
 def test_a_later_job_in_the_same_runs_keeps_its_files(trial, tmp_path, script):
