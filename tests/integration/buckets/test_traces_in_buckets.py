@@ -13,7 +13,7 @@ IDENTICAL = re.compile(r"resumed from step \d+;.* checked \d+ repeated steps?: i
 
 
 def has_trace_after_newest_checkpoint(machine, bucket):
-    directory = re.search(r"which is saved in (\S+)", machine.text)[1]
+    directory = re.search(r"which is saved in (\S+);", machine.text)[1]
     try:
         traces = [RankTrace.decode(read_trace(directory, rank)) for rank in range(2)]
     except FileNotFoundError:
