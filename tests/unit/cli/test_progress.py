@@ -41,6 +41,12 @@ def test_each_failure_is_printed_once():
     assert printed("runs", KILLED, KILLED, "starts the workers", "runs", KILLED, "runs") == [KILLED, KILLED]
 
 
+def test_a_drain_is_not_printed_again_after_each_save():
+    drains, first, second = "node b drains: SIGTERM", "saves step 3 to /data", "saves step 5 to /data"
+    lines = printed("runs", drains, first, drains, second, drains, "runs", drains)
+    assert lines == [drains, first, second, "is running", drains]
+
+
 def test_a_wait_and_its_end_are_printed():
     assert printed("waits for its turn", "starts the workers", "runs", "runs") == ["waits for its turn", "is running"]
 

@@ -65,6 +65,7 @@ class JoinedFollower(Follower):
         return self.run(spec, "", "", "", host.node)
 
     def _follow(self, status: JobStatus) -> JobStatus:
+        self._skip_earlier_notes(status)
         # The agent starts only now that the coordinator has compared this host's command with the job's.
         self._agent = self._make_agent()
         try:
@@ -81,6 +82,10 @@ class JoinedFollower(Follower):
             self._print(f"seamark: {self._host.node} has left the job; the same command joins it again")
             raise LeftJob from None
         return status
+
+    def _skip_earlier_notes(self, status: JobStatus) -> None:
+        """Leaves the notes from before this host has joined to the master's terminal: they may no longer be true."""
+        self._notes.update(status.notes)
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked

@@ -33,11 +33,15 @@ class Events:
         self._state, self._since, self._is_printed = "", 0.0, False
         self._is_interrupted = False
         self._incidents = 0
+        self._event = ""
+        """The state that was printed last, apart from saves. It returns after each of them."""
 
     def take(self, status: JobStatus, now: float) -> str:
         """Returns the text to print for this status, or an empty one."""
         if (state := SECONDS.sub("", status.sentence)) != self._state:
-            self._state, self._since, self._is_printed = state, now, False
+            self._state, self._since, self._is_printed = state, now, state == self._event
+            if not self._is_printed and not state.startswith(SAVES):
+                self._event = ""
         if state == RUNS:
             # After a restart, the line of `Recoveries` says that the job runs again.
             has_waited = self._is_interrupted and status.incidents == self._incidents
@@ -46,6 +50,8 @@ class Events:
         if self._is_printed or (state.startswith(ROUTINE) and now - self._since < SLOW):
             return ""
         self._is_printed = self._is_interrupted = True
+        if not state.startswith(SAVES):
+            self._event = state
         return activity(status)
 
 
