@@ -107,7 +107,7 @@ class TrainingRun:
         has_records: whether a step of this attempt had anything to record for the check of a resume.
         probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
-        parent: as in ``LoopRecord``.
+        parent, step_of_files: as in ``LoopRecord``.
         is_of_parent: whether `restore` has found the parent's state.
     """
 
@@ -120,11 +120,12 @@ class TrainingRun:
         self._unread: Vote | None = None
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
-        self._has_announced = False
+        self._has_announced = self._saves_soon = False
         self.probe: SigtermProbe | None = None
         self.has_records = False
         self.may_go_back, self.is_of_parent = True, False
         self.parent: tuple[str, int] | None = None
+        self.step_of_files: int | None = None
 
     # --- the sources of the state --------------------------------------------------------------------------
 
@@ -213,6 +214,8 @@ class TrainingRun:
         )
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
+        with_files = self._go_back_to_files(state, loaded_step, found.step) if found else None
+        found = with_files or found
         if found is None and self.parent and self.parent[1]:
             found, self.is_of_parent = read_parent(*self.parent, peers.shards, state.packed), True
         if found and found.step < loaded_step:
@@ -230,7 +233,7 @@ class TrainingRun:
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
         saved = metadata(found.state) if found and isinstance(found.state, dict) else Metadata()
         # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
-        is_last_save = found is not None and found.is_snapshot and found.source == "disk"
+        is_last_save = found is not None and found.is_snapshot and found.source == "disk" and not with_files
         clock.count_restart(saved.get("failures", ()), "memory" if is_last_save else self.call.state_source)
         if found:
             pacing.resume(None if self.is_of_parent else saved.get("pacing"))
@@ -241,6 +244,19 @@ class TrainingRun:
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
 
+    def _go_back_to_files(self, state: LoopState, oldest: int, newest: int) -> Found | None:
+        """Prefers a checkpoint to the snapshot of step ``newest``, if its outputs were lost with a host."""
+        if not self._disk or not self.step_of_files or newest <= self.step_of_files:
+            return None
+        if found := self._disk.read_before_snapshots(state.packed, range(oldest, self.step_of_files + 1)):
+            self._memory.drop_all()
+            if own_rank() == 0:
+                tell_user(
+                    f"the run resumes from step {found.step} instead of {newest}, to write the files again that a "
+                    "lost host had not uploaded (--exclude-output)"
+                )
+        return found
+
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
         """Creates the storage backends and returns them in read order: memory first, then disk."""
         memory, self.shards = self.training.memory, shards
@@ -248,13 +264,14 @@ class TrainingRun:
         self._memory = MemoryStorage(memory, self.call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
 
-    def send_outputs_with(self, sender: OutputSender, module: str, order: bytes) -> None:
+    def send_outputs_with(self, sender: OutputSender, module: str, order: bytes, *, soon: bool) -> None:
         """Has the script's files stored with each checkpoint. Call it after `restore`.
 
         For an emergency checkpoint, the function ``send_last`` of ``module`` is called with ``order``.
+        With ``soon``, the first checkpoint does not wait for the automatic interval.
         """
         if self._disk:
-            self._disk.outputs = sender
+            self._disk.outputs, self._saves_soon = sender, soon
             if sender.leads and self.training.memory:
                 order_outputs(self.training.memory, module, order)
 
@@ -577,6 +594,8 @@ class TrainingRun:
         if self._disk and self._schedule:
             self._disk.report_if_slower(patience(self._schedule))
             interval = self._pacing.failures.between_saves(self._disk.last_seconds, self._pacing.longest)
+            if self._saves_soon and self.saved_step == self.first_step:
+                interval = 0.0
             fixed = self._schedule.seconds if isinstance(self._schedule, EverySeconds) else math.inf
             self.snapshots.next_save_at = self._disk.began + (interval if fixed is None else fixed)
             # A snapshot that comes anyway is saved a little early, which spares another one.

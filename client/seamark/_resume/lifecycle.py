@@ -54,9 +54,11 @@ class LoopRecord:
         directory: where the state is saved; empty if it is kept in memory only.
         parent: the directory and step of the checkpoint from which the loop starts if it has no state of its own; an
             empty string and 0 if there is none. It is None if the record does not support ``--resume-from``.
+        step_of_files: the step of the outputs that a new host has got in place of a lost host's.
     """
 
     parent: tuple[str, int] | None = None
+    step_of_files: int | None = None
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -148,6 +150,7 @@ class Lifecycle:
                     "state: copy its directory, and give the script the copy"
                 )
             record.open(has_begun=run.training.first_step is not None)
+            run.step_of_files = record.step_of_files
 
     def find_state(
         self,

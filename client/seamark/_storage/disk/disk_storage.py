@@ -23,7 +23,7 @@ from seamark._state.state_dicts import copied
 from seamark._storage.disk import rollback
 from seamark._storage.disk.giving_way import write_within_room
 from seamark._storage.disk.object_directory import open_directory
-from seamark._storage.disk.reader import StateReader, newest_step
+from seamark._storage.disk.reader import StateReader, newest_step, parts_of_step
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, OutputSender, Storage, Template
 from seamark._storage.memory.index import SnapshotView
@@ -64,7 +64,7 @@ class DiskStorage(Storage):
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` skipped an incomplete checkpoint.
         wanted_step: if set, `read` rolls back to this step.
-        has_gone_back: whether `read` has rolled back and `confirm_rollback` is still pending.
+        has_gone_back: whether a read has rolled back and `confirm_rollback` is still pending.
         outputs: if set, the script's files are stored with each checkpoint.
         reports: whether the coordinator is told of each write, as of a checkpoint from which a job can resume.
     """
@@ -126,10 +126,29 @@ class DiskStorage(Storage):
             report_found(self._directory.path, found.step if found else None)
         return found
 
+    def read_before_snapshots(self, template: Template, steps: range) -> Found | None:
+        """Rolls back to the latest checkpoint among ``steps``, unless that would give up a periodic one."""
+        if self.has_gone_back:
+            return None
+        (directory := self._directory).look_again()
+        saved = directory.snapshot_steps().union(*map(directory.steps, directory.parts()))
+        reader = StateReader(directory, list(self._shards))
+        for step in sorted(set().union(*gather(saved)), reverse=True):
+            if step in steps and (found := reader.read_newest(template, only=step)):
+                self.has_gone_back, self.wanted_step = True, None
+                self._complete = None if found.is_snapshot else step
+                self._notes.on_disk(step)
+                return found
+            if any(gather(parts_of_step(directory, step))):
+                break
+        return None
+
     def confirm_rollback(self, step: int) -> None:
-        """Deletes the checkpoints later than the step that `read` rolled back to."""
+        """Deletes the checkpoints later than the step that a read has rolled back to."""
         self.has_gone_back = False
-        rollback.confirm(self._directory, step)
+        rollback.drop_later(self._directory, step)
+        if self.wanted_step is not None:
+            rollback.record(self._directory, step)
         report_found(self._directory.path, step)
 
     def write(self, step: int, state: PackedState) -> str:

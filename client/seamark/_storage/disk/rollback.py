@@ -49,8 +49,8 @@ def read_parent(location: str, step: int, shards: Sequence[Shard], template: Tem
     )
 
 
-def confirm(directory: StateDirectory, step: int) -> None:
-    """Deletes the checkpoints after ``step`` and records the rollback.
+def drop_later(directory: StateDirectory, step: int) -> None:
+    """Deletes the checkpoints after ``step``.
 
     Call it on all ranks once the script has accepted the state.
     """
@@ -58,6 +58,10 @@ def confirm(directory: StateDirectory, step: int) -> None:
     if own_rank() == 0 or not directory.has_manifests:
         directory.drop_after(step)
     gather(None)
+
+
+def record(directory: StateDirectory, step: int) -> None:
+    """Records that ``--resume-step`` has had its effect."""
     if own_rank() == 0:
         directory.store.delete([f"step_{later:08d}.keep" for later in directory.pinned() if later > step])
         directory.store.put(_marker(step))

@@ -128,6 +128,12 @@ class MemoryStorage(Storage):
         self._notes.good(self.kept.versions())
         return found
 
+    def drop_all(self) -> None:
+        """Drops the snapshots that `read` has kept, because the run resumes from an earlier state."""
+        assert self._index is not None
+        self.kept = self._index.go_on_from(None)
+        self._notes.good(self.kept.versions())
+
     def write(self, step: int, state: PackedState) -> str:
         """Takes a snapshot synchronously and waits for its replication. Returns an error message or an empty string."""
         self.open(step)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
 import io
+import itertools
 import os
 import re
 import stat
@@ -80,6 +82,19 @@ class Tails:
         for table, at in self._places(tail.file):
             os.pwrite(table, SLOT.pack(*tail), at)
 
+    def export(self) -> list[str]:
+        """Returns this host's tails for `adopt`. With a bucket, they would otherwise end with the job."""
+        slots = b"".join(os.pread(table, SLOTS * SLOT.size, start) for table, start in self._tables[:1])
+        return [slot.hex() for at in range(0, len(slots), SLOT.size) if any(slot := slots[at : at + SLOT.size])]
+
+    def adopt(self, exported: list[str]) -> None:
+        """Takes over the tails of an earlier job on this host."""
+        for text, (table, start) in itertools.product(exported, self._tables[:1]):
+            with contextlib.suppress(OSError, ValueError, struct.error):
+                tail = Tail(*SLOT.unpack(bytes.fromhex(text)))
+                if not any(os.pread(table, SLOT.size, at := start + tail.file % SLOTS * SLOT.size)):
+                    os.pwrite(table, SLOT.pack(*tail), at)
+
     def _places(self, file: int) -> list[tuple[int, int]]:
         if self._record.local_places and not self._has_disk:
             self._has_disk = True
@@ -111,6 +126,8 @@ class Logs:
         self._ends: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
+        self.named_as_lost: list[str] = []
+        """The logs of which the user knows that a new machine lacks some lines."""
 
     def has(self, path: str) -> bool:
         """Whether this process has opened ``path`` as a file that may be a log."""
@@ -210,7 +227,10 @@ class Logs:
         for path in list(self._open) if self._of_parent else ():
             self._continue_parent(path)
         self._spared.clear()
-        if doubled:
+        short = [path for path in doubled if _is_short(path, sizes.get(path, 0))]
+        if unnamed := [path for path in short if path not in self.named_as_lost]:
+            tell_user(f"the run resumes, but lines that it had written are missing from {some(unnamed, ', ')}")
+        if doubled := [path for path in doubled if path not in short]:
             rotated = ", as may the copies that rotation makes" * any(os.path.exists(f"{path}.1") for path in doubled)
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
 
@@ -373,6 +393,13 @@ class Logs:
     def _flush(self, path: str) -> None:
         if (file := self._open.get(path)) and not getattr(file, "closed", False):
             file.flush()
+
+
+def _is_short(path: str, size: int) -> bool:
+    """Whether a log has fewer than ``size`` bytes, and no copy shows that it was rotated."""
+    with contextlib.suppress(OSError):
+        return os.path.getsize(path) < size and not glob.glob(f"{glob.escape(path)}.*")
+    return False
 
 
 def _end_of(path: str, size: int) -> int | None:

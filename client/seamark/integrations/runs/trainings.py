@@ -114,8 +114,10 @@ class RecordedTraining(LoopRecord):
             was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
         parents = [(each.directory, each.step) for each in RUN.parent.loops] if RUN.parent else []
         parent = next(iter(parents[number:]), ("", 0)) if RUN.pid else None
-        told = gather((record.host, of_run, state, was_there, parent))
-        hosts, (_, of_run, self.directory, self.was_there, self.parent) = [host for host, *_ in told], told[0]
+        files = RUN.travel.step_of_files(number) if RUN.travel and number >= len(RUN.saved) - 1 else None
+        told = gather((record.host, of_run, state, was_there, parent, files))
+        hosts, (_, of_run, self.directory, self.was_there, self.parent, _) = [host for host, *_ in told], told[0]
+        self.step_of_files = min((step for *_, step in told if step), default=None)
         self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
         place, output = (path and record.portable(urls.real(path)) for path in (self.directory, output))
         self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)

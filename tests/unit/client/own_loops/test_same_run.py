@@ -123,6 +123,16 @@ def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script):
     assert "all.csv may have some lines twice" in read(out)
 
 
+def test_a_log_that_has_lost_lines_is_not_said_to_have_them_twice(trial, tmp_path, script):
+    write(script, step="print(total, file=open('all.csv', 'a'))")
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=13) == KILLED
+    (out / "all.csv").write_text("")
+    assert trial(out, script) == 0
+    assert "lines that it had written are missing from" in read(out)
+    assert "twice" not in read(out)
+
+
 def test_tensorboard_has_one_curve_for_each_tag(trial, tmp_path, script):
     set_up = (
         "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter(); board.add_scalar('once', 1, 0)"

@@ -13,6 +13,7 @@ from seamark._objects.mount import Mount
 from seamark._worker.host_memory import HostMemory
 from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.logs import Tails
 from seamark.integrations.runs.record import Marked, RunRecord, Wrote
 from seamark.integrations.runs.travel import arrival, disks, lists, selection, sending
 from seamark.integrations.runs.travel.ledger import Ledger, training_periods
@@ -219,6 +220,21 @@ def test_an_upload_that_is_cut_short_leaves_a_list_of_what_is_missing(machine, s
         first.sender.send(first.order, 2, hurries=True)
     assert machine("b").resume(2).files() == {"early.pt": b"data"}
     assert ["not stored in time" in text and text.endswith("late.pt") for text in told] == [True]
+
+
+def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, told):
+    first = machine("a")
+    first.write("train.log", b"1")
+    first.checkpoint(1)
+    second = machine("b").resume(1)
+    log = str(second.write("train.log", b"12"))
+    Tails(RunRecord({}, "", second.memory, "record")).before_write(log, 1, 1)
+    second.sender.send(second.order, 2, hurries=True)
+    again = machine("b")
+    tails = Tails(RunRecord({}, "", again.memory, "record"))
+    again.arrival = arrival.Arrival(again.ledger, str(again.run), str(again.home), adopt_tails=tails.adopt)
+    assert (again.resume(1).files(), told) == ({"train.log": b"12"}, [])
+    assert tails.get(log).covers(1, 2)
 
 
 def test_a_state_without_its_list_is_named_on_a_new_machine_only(machine, told):

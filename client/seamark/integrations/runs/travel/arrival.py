@@ -52,9 +52,18 @@ class Arrival:
 
     Args:
         included: the real paths that the user has added to the outputs.
+        adopt_tails: gets the ``tails`` of a list whose files are still on this host.
     """
 
-    def __init__(self, ledger: Ledger, directory: str, working: str, included: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        directory: str,
+        working: str,
+        included: Collection[str] = (),
+        adopt_tails: Callable[[list[str]], object] = bool,
+    ) -> None:
+        self._adopt_tails = adopt_tails
         self._ledger, self._directory, self._working, self._included = ledger, directory, working, included
         self._restored, self._held = Restored(), Holdings(directory)
         self._bytes, self._printed_at = 0, time.monotonic()
@@ -81,7 +90,7 @@ class Arrival:
                 # The job may have lost or gained hosts since this one has begun.
                 if other % hosts == host and not (before and other % before[1] == before[0]):
                     shelf = Shelf(self._directory, other)
-                    self._restore_list(shelf, name, named, saved_at)
+                    self._restore_list(shelf, self._later_own_list(shelf, name) or name, named, saved_at)
             if self._restored.moments == [moment] and not (before or self._restored.missing or self._held.unsent):
                 self._held.sent = moment
             self._keep()
@@ -117,6 +126,19 @@ class Arrival:
                     self._unpack(Shelf(self._directory, host), root, inside, self._held.visits)
                     self._keep()
 
+    def _later_own_list(self, shelf: Shelf, name: ListName | None) -> ListName | None:
+        """Returns a later list if it was sent from this disk. The checkpoint's may be from the machine before."""
+        if name and (newest := max(shelf.names(), default=name)) != name:
+            with contextlib.suppress(DamagedObject):
+                outputs = shelf.read(newest)
+                inside = {
+                    root: {path: outputs.entries[path] for path in _inside(outputs.entries, root)}
+                    for root in outputs.roots
+                }
+                if inside and all(self._has_left_files(outputs, *each) for each in inside.items()):
+                    return newest
+        return None
+
     def _restore_list(self, shelf: Shelf, name: ListName | None, named: Collection[str], saved_at: float) -> None:
         held, restored = self._held, self._restored
         try:
@@ -141,6 +163,7 @@ class Arrival:
                 held.unsent += [*inside, *_inside(outputs.missing, root)]
                 held.periods.append((outputs.at - CLOCK_TICK, saved_at + CLOCK_SLACK))
                 held.roots.append(root)
+                self._adopt_tails(outputs.tails)
                 continue
             has_all = False
             restored.missing += _inside(outputs.missing, root)
@@ -226,22 +249,25 @@ class Arrival:
         logs: Mapping[str, int],
         cut: Callable[[str, int, int], object],
         may_be_open: Callable[[str], bool],
-    ) -> None:
+    ) -> list[str]:
         """Takes restored logs back to the state at ``moment``, and names the outputs that don't fit that state.
 
         Args:
             logs: the sizes of this rank's logs at that moment, by their real paths.
             cut: takes a log back, given its path, its size at that moment and its restored size.
             may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
+
+        Returns:
+            The logs that it has named because they lack lines.
         """
         if not (restored := self._ledger.restored()).roots and not restored.moments:
-            return
+            return []
         if restored.resumed_at is None:
             with contextlib.suppress(OSError), self._ledger.locked():
                 (restored := self._ledger.restored()).resumed_at = moment
                 self._ledger.keep(restored)
         if restored.resumed_at != moment:
-            return
+            return []
         sizes, short = {self._real(path): size for path, size in restored.sizes.items()}, []
         for path, size in logs.items():
             with contextlib.suppress(OSError):
@@ -254,6 +280,7 @@ class Arrival:
         torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
         for warning in self._warnings(restored, moment, short, torn):
             tell_user(warning)
+        return short
 
     def _warnings(self, restored: Restored, moment: Moment, short: list[str], torn: list[str]) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:

@@ -41,8 +41,9 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
         Whether the outputs travel.
     """
     own = {path: _shared_identity(path) for path in directories}
-    order, answers = travel.order, gather((host, list(own.values()), travel.order.sends_compile_cache))
-    told = [(other, identities) for other, identities, _ in answers]
+    is_new = bool(run.step_of_files) or run.call.state_source == "other host"
+    order, answers = travel.order, gather((host, list(own.values()), is_new, travel.order.sends_compile_cache))
+    told = [(other, identities) for other, identities, *_ in answers]
     hosts = list(dict.fromkeys(other for other, _ in told))
     travel.is_on = order.sends_outputs = any(identities for _, identities in told)
     travel.local_ranks = [rank for rank, (other, _) in enumerate(told) if other == host]
@@ -54,7 +55,9 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     sender = Dispatch(travel, leads=own_rank() == travel.local_ranks[0])
     # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
     if run.may_go_back:
-        run.send_outputs_with(sender, courier.__name__, lists.encoded(order))
+        # The end of a host may have cut the last upload short, and no stored list knows its successor's disk.
+        soon = travel.is_on and any(is_new for _, _, is_new, _ in answers)
+        run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
     if travel.is_on and own_rank() == 0 and not travel.description:
         places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
         travel.description = (

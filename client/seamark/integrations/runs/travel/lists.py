@@ -66,6 +66,7 @@ class OutputList(msgspec.Struct):
         roots: the directories that hold the entries.
         missing: the files whose present contents are not stored. Their entries, if any, have earlier contents.
         visits: the latest jobs of the run, oldest first.
+        tails: which bytes the run has appended to its logs, from ``Tails.export``.
     """
 
     format: int = 1
@@ -75,6 +76,7 @@ class OutputList(msgspec.Struct):
     entries: dict[str, OutputEntry] = {}
     missing: list[str] = []
     visits: list[Visit] = []
+    tails: list[str] = []
 
     @property
     def chunks(self) -> set[str]:

@@ -27,6 +27,7 @@ from seamark._worker import launched
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import some
 from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.logs import Tails
 from seamark.integrations.runs.outputs import Outputs
 from seamark.integrations.runs.record import RunRecord, Writing, Wrote, only
 from seamark.integrations.runs.travel import compile_cache
@@ -94,10 +95,18 @@ class Travel:
     def restore(self, directory: str, states: Sequence[str], command: Sequence[str]) -> None:
         """Restores the outputs of the run in ``directory``. ``states`` has each training's state directory."""
         if self._is_wanted and states:
-            self._arrival = Arrival(self.ledger, directory, self.order.working, self.order.included)
+            adopt = Tails(self._record).adopt
+            self._arrival = Arrival(self.ledger, directory, self.order.working, self.order.included, adopt)
             words = (word.rpartition("=")[2] for word in command[1:])
             self._arrival.restore(states, [self._real(word) for word in words if "/" in word])
             self._refuse_other_files()
+
+    def step_of_files(self, training: int) -> int | None:
+        """Returns the step of the files that this host, as one of several, has restored and not yet trained with."""
+        restored = self.ledger.restored()
+        if restored.resumed_at or not restored.sizes or not restored.place or restored.place[1] == 1:
+            return None
+        return min((step for number, step in filter(None, restored.moments) if number == training), default=None)
 
     def adopt(self, directory: str, paths: Sequence[str]) -> None:
         """Makes files that no job of the run in ``directory`` has written travel with it."""
@@ -184,7 +193,7 @@ class Travel:
             elif ranks[path] <= {record.rank}:
                 outputs.aside.cut(path, size, os.path.getsize(path), repeated_from=restored)
 
-        self._arrival.resume(
+        outputs.logs.named_as_lost = self._arrival.resume(
             moment, logs, cut, lambda path: path in named or journal.is_log(path) or path.endswith(".log")
         )
 

@@ -23,6 +23,7 @@ from seamark._worker.notices import some
 from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.aside import Aside
 from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.logs import Tails
 from seamark.integrations.runs.record import RunRecord
 from seamark.integrations.runs.travel import disks, lists, selection
 from seamark.integrations.runs.travel.ledger import CLOCK_TICK, Ledger, training_periods
@@ -183,7 +184,7 @@ class Sender:
             journal = Journal([each for each in record.read() if each.program == order.program], record.absolute)
         except RestartAbort as error:
             raise StoreError(error.reason) from None
-        self._journal = journal
+        self._journal, self._tails = journal, Tails(record)
         roots, writers = order.directories(journal), disks.writers(order.seed, order.keeper)
         # A directory stays among them when the journal has no room for its files.
         roots = selection.outermost({*roots, *map(self._absolute, held.roots)} - set(order.elsewhere))
@@ -344,18 +345,22 @@ class Sender:
         name = ListName(serial, order.hosts, len(order.states) - 1, self._step)
         roots = sorted({*held.roots, *held.absent_roots})
         outputs = OutputList(1, self._at, disks.boot_id(), roots, held.absent | held.entries, sorted(self._missing))
-        self._shelf.write(name, replace(outputs, visits=held.visits))
+        self._shelf.write(name, replace(outputs, visits=held.visits, tails=self._tails.export()))
         self._lists[name] = outputs.chunks
         return name
 
     def _delete_unused(self, newest: ListName) -> None:
-        """Keeps only the newest list, and that of the checkpoint from which a new machine would resume now."""
+        """Keeps only the newest list, and those of the checkpoints from which a new machine may resume now."""
         order, store = self._order, self._shelf.store
         # Such a cache deletes at once, while the newer list may still wait in it.
         if store.has_write_back_cache:
             return
         moment = newest_moment(order.states)
         kept = {newest, lists.list_for(self._lists, moment) or newest}
+        if moment == newest.moment and order.hosts > 1:
+            # A lost host has no list for an emergency checkpoint, so the run may go back to the one before it.
+            before = max(directory.saved_steps(order.states[moment[0]]) - {moment[1]}, default=0)
+            kept.add(lists.list_for(self._lists, (moment[0], before)) or newest)
         order.check_owner()
         store.delete([str(name) for name in self._lists.keys() - kept])
         self._lists = {name: self._lists[name] for name in kept}
