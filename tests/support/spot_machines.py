@@ -3,18 +3,60 @@
 import contextlib
 import os
 import re
+import secrets
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import psutil
 
 from seamark._storage.catalog import steps_in, trainings_in
+from support.buckets import free_ports
 from support.checkout import PROGRAMS
 from support.job_specs import NO_HOST_WAIT
 from support.standalone import SEAMARK, descendants_of, wait_for
+from support.suite import free_ports as consecutive_ports
 
 SCRIPT = PROGRAMS / "unchanged/spot_training.py"
+AS_MACHINE = (
+    'hostname "$1" && mount --bind "$2/hosts" /etc/hosts && mkdir -p work && mount --bind work "$2/work" && '
+    'cd "$2/work" && shift 2 && exec "$@"'
+)
+"""Each machine has a name, and a disk of its own at the path at which all of them work."""
+HOSTS = (0, 1)
+
+
+def run_under_torchrun(place, *script):
+    """Returns the terminal of the first host. The files of a host are in ``place/NUMBER/work``."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--master-addr=127.0.0.1"]
+    command += [f"--master-port={free_ports(1)[0]}", f"--log-dir={place}/logs"]
+    with contextlib.ExitStack() as stack:
+        jobs = []
+        for host in HOSTS:
+            (work := place / f"{host}/work").mkdir(parents=True)
+            log = stack.enter_context((work.parent / "terminal").open("w"))
+            job = subprocess.Popen([*command, f"--node-rank={host}", *script], cwd=work, stdout=log, stderr=log)
+            jobs.append(stack.enter_context(job))
+            stack.callback(job.terminate)
+        assert [job.wait(3600) for job in jobs] == [0, 0], (place / "0/terminal").read_text()
+    return (place / "0/terminal").read_text()
+
+
+def job_of_two_hosts():
+    """The variables that a scheduler gives to both."""
+    job = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_SECRET": secrets.token_hex(32)}
+    return job | {"SEAMARK_PORT": str(consecutive_ports(3)[0])}
+
+
+def as_host(host, job, place):
+    """The arguments for a ``Machine`` with a new name and one rank of this job. It sees its disk at ``place/work``."""
+    name = f"spot-{secrets.token_hex(3)}"
+    (place / "work").mkdir(exist_ok=True)
+    with (place / "hosts").open("a") as hosts:
+        hosts.write(f"127.0.0.1 localhost {name}\n")
+    prefix = ["unshare", "--uts", "--mount", "sh", "-c", AS_MACHINE, "-", name, place]
+    return {"ranks": 1, "pod": job | {"PET_NODE_RANK": str(host)}, "prefix": prefix}
 
 
 def saved_steps(location):
@@ -36,20 +78,26 @@ def vanish(home):
 
 
 class Machine(contextlib.ExitStack):
-    """Leaving the block is the loss of the machine. With ``pod``, a scheduler's variables, it is one of several."""
+    """Leaving the block is the loss of the machine. With ``pod``, a scheduler's variables, it is one of several.
+
+    With ``every=None``, the job has the default settings.
+    """
 
     def __init__(self, location, *options, script=(SCRIPT,), ranks=2, every="1", pod=None, prefix=()):
         super().__init__()
         self.home = home = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="seamark-")))
         (home / "hold").touch()
         self.env = os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME", "TMPDIR"], str(home))
-        self.env |= {"HOLD": str(home / "hold"), "SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT}
+        self.env |= {"HOLD": str(home / "hold")} | ({"SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT} if every else {})
         self.env |= {"XDG_CONFIG_HOME": str(home), **(pod or {"PET_STANDALONE": "1"})}
-        command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", "--auto-resume", *options]
-        with (home / "terminal").open("w") as log:
-            command += ["--checkpoint-dir", location, *script]
-            self.job = subprocess.Popen(command, cwd=home, env=self.env, stdout=log, stderr=log)
+        self.command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", "--auto-resume", *options]
+        self.command += ["--checkpoint-dir", location, *script]
+        self.start()
         self.callback(self._vanish)
+
+    def start(self):
+        with (self.home / "terminal").open("a") as log:
+            self.job = subprocess.Popen(self.command, cwd=self.home, env=self.env, stdout=log, stderr=log)
 
     @property
     def text(self):

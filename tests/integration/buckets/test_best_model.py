@@ -3,64 +3,32 @@
 import contextlib
 import os
 import re
-import secrets
 import subprocess
-import sys
 
 import pytest
 
 from recipes.trees import tree_of
 from seamark.integrations.runs.travel.lists import DATA, OUTPUTS
-from support.buckets import free_ports
 from support.checkout import PROGRAMS
 from support.machines import can_have_machines
 from support.requirements import require
-from support.spot_machines import Machine, saved_steps
+from support.spot_machines import HOSTS, Machine, as_host, job_of_two_hosts, run_under_torchrun, saved_steps
 from support.standalone import SEAMARK
-from support.suite import free_ports as consecutive_ports
 
 SCRIPT = PROGRAMS / "unchanged/best_model.py"
 PRELOAD = "--preload=numpy,torch,torch._dynamo,transformers.trainer,torch.utils.tensorboard"
-AS_MACHINE = (
-    'hostname "$1" && mount --bind "$2/hosts" /etc/hosts && mkdir work && mount --bind work "$2/work" && '
-    'cd "$2/work" && shift 2 && exec "$@"'
-)
-"""Each machine has a name, and a disk of its own at the path at which all of them work."""
-HOSTS = (0, 1)
 pytestmark = pytest.mark.timeout(1200)
-
-
-def run_under_torchrun(place):
-    """Returns the terminal of the first host. The files of a host are in ``place/NUMBER/work``."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--master-addr=127.0.0.1"]
-    command += [f"--master-port={free_ports(1)[0]}", f"--log-dir={place}/logs"]
-    with contextlib.ExitStack() as stack:
-        jobs = []
-        for host in HOSTS:
-            (work := place / f"{host}/work").mkdir(parents=True)
-            log = stack.enter_context((work.parent / "terminal").open("w"))
-            job = subprocess.Popen([*command, f"--node-rank={host}", SCRIPT], cwd=work, stdout=log, stderr=log)
-            jobs.append(stack.enter_context(job))
-            stack.callback(job.terminate)
-        assert [job.wait(300) for job in jobs] == [0, 0], (place / "0/terminal").read_text()
-    return (place / "0/terminal").read_text()
 
 
 @contextlib.contextmanager
 def two_machines(place, bucket):
     """Starts the job on new machines. Leaving the block is the loss of both."""
-    names = [f"spot-{secrets.token_hex(3)}" for _ in HOSTS]
-    (place / "work").mkdir(exist_ok=True)
-    (place / "hosts").write_text(f"127.0.0.1 localhost {' '.join(names)}\n")
-    job = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_SECRET": secrets.token_hex(32)}
-    job["SEAMARK_PORT"] = str(consecutive_ports(3)[0])
+    job = job_of_two_hosts()
     with contextlib.ExitStack() as stack:
-        machines = []
-        for host, name in enumerate(names):
-            prefix = ["unshare", "--uts", "--mount", "sh", "-c", AS_MACHINE, "-", name, place]
-            more = {"script": (SCRIPT,), "ranks": 1, "pod": job | {"PET_NODE_RANK": str(host)}, "prefix": prefix}
-            machines.append(stack.enter_context(Machine(bucket, PRELOAD, every="3", **more)))
-        yield machines
+        yield [
+            stack.enter_context(Machine(bucket, PRELOAD, script=(SCRIPT,), every="3", **as_host(host, job, place)))
+            for host in HOSTS
+        ]
 
 
 def last_saved(bucket):
@@ -94,7 +62,7 @@ def best_in(terminal):
 def test_the_best_model_and_the_logs_are_those_of_torchrun(s3, bucket, tmp_path, monkeypatch):
     require(not (why := can_have_machines()), why)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    best_step, _ = best = best_in(run_under_torchrun(tmp_path))
+    best_step, _ = best = best_in(run_under_torchrun(tmp_path, SCRIPT))
     assert best_step <= 40, "the best model has to be from the first machines"
     saved = 0
     for how in ("at once", "in an upload", "with notice"):
