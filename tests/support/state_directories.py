@@ -91,10 +91,12 @@ class Suite:
         new_job(location, 2, 3, 4, kept=2)
         assert {file.step for file in open_directory(location).files()} == {3, 4}
 
-    def test_no_periodic_checkpoint_is_given_up_for_earlier_files(self, location):
-        storage = new_job(location, 1, 2)
-        assert storage.read_before_snapshots(dict, range(2)) is None
-        assert storage.read_before_snapshots(dict, range(5)).step == 2
+    def test_at_most_one_periodic_checkpoint_is_given_up_for_earlier_files(self, location):
+        storage = new_job(location, 1, 2, 3)
+        assert storage.read_earlier(dict, range(2)) is None
+        assert storage.read_earlier(dict, range(3)).step == 2
+        storage.confirm_rollback(2)
+        assert steps(location) == [1, 2]
 
     def test_a_run_goes_back_once(self, location):
         def going_to(step):

@@ -248,7 +248,7 @@ class TrainingRun:
         """Prefers a checkpoint to the snapshot of step ``newest``, if its outputs were lost with a host."""
         if not self._disk or not self.step_of_files or newest <= self.step_of_files:
             return None
-        if found := self._disk.read_before_snapshots(state.packed, range(oldest, self.step_of_files + 1)):
+        if found := self._disk.read_earlier(state.packed, range(oldest, self.step_of_files + 1)):
             self._memory.drop_all()
             if own_rank() == 0:
                 tell_user(

@@ -256,8 +256,8 @@ def test_it_ends_with_the_files_of_torchrun_and_nothing_grows(s3, bucket, tmp_pa
         subprocess.run(download, env=os.environ | {"XDG_STATE_HOME": large}, check=True)
         condense(large, tmp_path / "downloaded")
     reference.result()
-    check_files(tmp_path)
     check_growth(tmp_path)
+    check_files(tmp_path)
 
 
 def check_files(place):

@@ -126,20 +126,24 @@ class DiskStorage(Storage):
             report_found(self._directory.path, found.step if found else None)
         return found
 
-    def read_before_snapshots(self, template: Template, steps: range) -> Found | None:
-        """Rolls back to the latest checkpoint among ``steps``, unless that would give up a periodic one."""
+    def read_earlier(self, template: Template, steps: range) -> Found | None:
+        """Rolls back to the latest checkpoint among ``steps``.
+
+        It gives up no pinned checkpoint, and at most one periodic one, which an outage may have left without outputs.
+        """
         if self.has_gone_back:
             return None
         (directory := self._directory).look_again()
         saved = directory.snapshot_steps().union(*map(directory.steps, directory.parts()))
-        reader = StateReader(directory, list(self._shards))
+        reader, given_up = StateReader(directory, list(self._shards)), 0
         for step in sorted(set().union(*gather(saved)), reverse=True):
             if step in steps and (found := reader.read_newest(template, only=step)):
                 self.has_gone_back, self.wanted_step = True, None
                 self._complete = None if found.is_snapshot else step
                 self._notes.on_disk(step)
                 return found
-            if any(gather(parts_of_step(directory, step))):
+            given_up += any(gather(parts_of_step(directory, step)))
+            if given_up > 1 or any(gather(step in directory.pinned())):
                 break
         return None
 
