@@ -411,7 +411,9 @@ class Variables:
         for name in iterators.keys() - self._named:
             if not _may_restart_at_iter(iterators[name]):
                 self._named.add(name)
-                tell_user(f"a snapshot does not have the position of {name}, so after a failure it begins again: {cure}")
+                tell_user(
+                    f"a snapshot does not have the position of {name}, so after a failure it begins again: {cure}"
+                )
 
     def _name(self, losses: Mapping[Path, str]) -> None:
         new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}
