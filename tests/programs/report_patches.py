@@ -54,6 +54,8 @@ def holders():
 def unlisted(places):
     """The attributes that hold Seamark's code, and are neither one of ``places`` nor an alias of one."""
     listed = {id(vars(owner).get(name)) for owner, name in places}
+    # A module with instrumented loops has their hooks as a global.
+    listed |= {id(vars(holder).get("__seamark__")) for _, holder in holders()}
     found = ((f"{label}.{key}", value) for label, holder in holders() for key, value in list(vars(holder).items()))
     return sorted(name for name, value in found if id(value) not in listed and is_seamarks(value))
 

@@ -35,6 +35,8 @@ def train():
 """
 # The step timeout limits how often a tracked loop's wait is extended.
 OPTIONS = ("--env", "SEAMARK_WAIT_TIMEOUT=1", "--env", "SEAMARK_STEP_TIMEOUT=8", "--shutdown-timeout", "2")
+# An extension belongs to a step, which the coordinator learns only from periodic reports.
+AFTER_A_REPORT = ("--env", "SEAMARK_WAIT_TIMEOUT=4", "--shutdown-timeout", "2")
 TOLD = {"tracked": "Seamark waits until", "wrapped": "has hung twice"}
 
 
@@ -43,7 +45,8 @@ TOLD = {"tracked": "Seamark waits until", "wrapped": "has hung twice"}
 def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    with standalone(tmp_path, "--nproc-per-node", "2", *OPTIONS, script=script, arguments=(str(seconds), way)) as run:
+    options, seconds = (AFTER_A_REPORT, 12) if (way, code) == ("tracked", 0) else (OPTIONS, seconds)
+    with standalone(tmp_path, "--nproc-per-node", "2", *options, script=script, arguments=(str(seconds), way)) as run:
         assert run.finish(150.0) == code, run.text() + run.logs()
         told = [line for line in run.text().splitlines() if TOLD[way] in line]
         assert told, run.text()
@@ -54,10 +57,10 @@ def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: st
 def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    options = ("--nnodes", "3", "--nproc-per-node", "1", *OPTIONS)
+    options = ("--nnodes", "3", "--nproc-per-node", "1", *AFTER_A_REPORT)
     with (
         suite(tmp_path / "s", agents=3, slots=1) as cluster,
-        closing(cluster.run(tmp_path, *options, script=script, arguments=("5", "tracked"))) as run,
+        closing(cluster.run(tmp_path, *options, script=script, arguments=("12", "tracked"))) as run,
     ):
         assert run.finish(150.0) == 0, run.text() + run.logs()
         assert len(run.incidents()) == 1, run.text()
