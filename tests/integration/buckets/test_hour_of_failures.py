@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 import zipfile
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -45,6 +46,8 @@ MASTER, OTHER = HOSTS
 MB = 1e6
 SLACK = {"daemons MB": 10, "processes MB": 100, "memfd MB": 10, "descriptors": 4, "bucket MB": 100, "objects": 40}
 """How far a figure's median in the last third may exceed its highest level in the first half."""
+# Two of these processes start only with a rank's first checkpoint.
+SLACK |= {"uploads' processes MB": 150, "uploads' descriptors": 36}
 
 
 def schedule(rng):
@@ -68,7 +71,7 @@ def usage_of(machine):
     for process in descendants_of(str(machine.home)):
         with contextlib.suppress(psutil.Error, OSError):
             memory, files = process.memory_info(), list(Path(f"/proc/{process.pid}/fd").iterdir())
-            processes[process.pid] = (memory.rss - memory.shared, len(files), " ".join(process.cmdline())[:150])
+            processes[process.pid] = (memory.rss - memory.shared, len(files), " ".join(process.cmdline()).strip())
             for file in files:
                 with contextlib.suppress(OSError):
                     if str(file.readlink()).startswith("/memfd:"):
@@ -205,8 +208,10 @@ def levels_in(place):
         life = [(each, each["hosts"][host]) for each in samples if each["hosts"][host]["command"] == command]
         daemons = set.intersection(*(set(usage["processes"]) for _, usage in life))
         for sample, usage in life:
-            memory, files, _ = zip(*usage["processes"].values(), strict=True)
-            figures = {"processes MB": sum(memory) / MB, "memfd MB": usage["memfd"] / MB, "descriptors": sum(files)}
+            figures = Counter({"memfd MB": usage["memfd"] / MB})
+            for memory, files, words in usage["processes"].values():
+                kind = "uploads' " * words.endswith((".courier", ".transfers"))
+                figures.update({f"{kind}processes MB": memory / MB, f"{kind}descriptors": files})
             figures["daemons MB"] = sum(usage["processes"][pid][0] for pid in daemons) / MB
             add(f"host {host}", sample, figures)
     for sample in samples:
