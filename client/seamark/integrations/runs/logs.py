@@ -67,13 +67,22 @@ class Tails:
 
     def get(self, path: str) -> Tail | None:
         """The tail of a file, if this rank has appended to it last."""
-        if path not in self._known:
-            file = checksum(self._record.portable(path))
-            slots = (os.pread(table, SLOT.size, at).ljust(SLOT.size, b"\0") for table, at in self._places(file))
-            newest = max((Tail(*SLOT.unpack(slot)) for slot in slots), default=None)
-            if newest and (newest.file, newest.rank) == (file, self._record.rank):
-                self._known[path] = newest
+        if path not in self._known and (newest := self._newest(path)) and newest.rank == self._record.rank:
+            self._known[path] = newest
         return self._known.get(path)
+
+    def of_neighbour(self, path: str) -> Tail | None:
+        """The tail of a file, if another rank of this host has appended to it last."""
+        first = self._record.rank - int(os.environ.get("LOCAL_RANK", "0"))
+        neighbours = set(range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))) - {self._record.rank}
+        newest = None if path in self._known else self._newest(path)
+        return newest if newest and newest.rank in neighbours else None
+
+    def _newest(self, path: str) -> Tail | None:
+        file = checksum(self._record.portable(path))
+        slots = (os.pread(table, SLOT.size, at).ljust(SLOT.size, b"\0") for table, at in self._places(file))
+        newest = max((Tail(*SLOT.unpack(slot)) for slot in slots), default=None)
+        return newest if newest and newest.file == file else None
 
     def before_write(self, path: str, size: int, count: int) -> None:
         """Records an upcoming write. The process may be killed first, so a file can be shorter than its tail says."""
@@ -326,6 +335,9 @@ class Logs:
         if size is not None and path in self._truncated and size <= os.path.getsize(path):
             self._truncate(path, size)
             return True
+        if size is not None and (other := self._tails.of_neighbour(path)) and other.start <= size:
+            # All later lines are that rank's, which truncates the file or names it.
+            return True
         tail = self._tails.get(path)
         if self._journal.is_log(path) and tail:
             return self._cut_own(path, tail.first if size is None else size)
@@ -366,12 +378,19 @@ class Logs:
                 return len(header)
             with contextlib.suppress(OSError):
                 if os.getpid() == pid:
+                    if self._repeats_row_of_shared_table(path):
+                        return len(data)
                     if data[:2] == b'{"':
                         self._mark(path, "table")
                     self._tails.before_write(path, os.fstat(descriptor).st_size, len(data))
             return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)
 
         raw.write = write
+
+    def _repeats_row_of_shared_table(self, path: str) -> bool:
+        """Whether repeated code writes to another rank's table, which that rank could then no longer truncate."""
+        is_repeated = path in self._spared and self._journal.has_updated
+        return is_repeated and path in self._journal.marks["table"] and bool(self._tails.of_neighbour(path))
 
     def _stop_appending(self, path: str) -> None:
         if path in self._spared and (file := self._open.get(path)) and not file.closed:
