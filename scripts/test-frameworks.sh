@@ -73,6 +73,8 @@ for name; do
         # Each gets its own environment, because their requirements conflict.
         while read -r -a row; do
             install "${row[@]:1}"
+            # The older transformers that some of them need can't be imported beside it.
+            [[ ${row[0]} != @(llamafactory|swift) ]] || python -m pip uninstall --quiet --yes kernels
             PYTHONPATH=tests python -m public "${row[0]}"
         done <<<"$rows"
         ;;
