@@ -135,11 +135,18 @@ def private_if_room(path: Path) -> Path:
         return path
 
 
+_locks: dict[Path, int] = {}
+"""The descriptor that locks each directory for `keep_from_cleaners`."""
+
+
 def keep_from_cleaners(directory: Path) -> None:
     """Locks a directory until this process ends: systemd-tmpfiles removes nothing in a locked directory."""
     with contextlib.suppress(OSError):  # the file system has no locks; removed files are created again
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        # A host locks again for each new master, and the directory may have been created again meanwhile.
+        if directory in _locks:
+            os.close(_locks.pop(directory))
+        _locks[directory] = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fcntl.flock(_locks[directory], fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
 def job_directory(job: str) -> Path:

@@ -76,3 +76,9 @@ def test_a_missing_directory_is_neither_locked_nor_created(tmp_path: Path) -> No
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     finally:
         os.close(descriptor)
+
+
+def test_a_directory_that_is_locked_again_takes_no_further_descriptor(tmp_path: Path) -> None:
+    for _ in range(3):
+        keep_from_cleaners(tmp_path)
+    assert [link.resolve() for link in Path("/proc/self/fd").iterdir()].count(tmp_path) == 1
