@@ -139,6 +139,15 @@ def test_a_blip_leaves_no_trace_and_a_later_loss_is_handled(rank: int) -> None:
     assert returns.take(status(hosts.job, hosts.now)) == ""
 
 
+def test_a_host_is_not_back_if_a_restart_has_begun_during_the_wait() -> None:
+    hosts, returns = Hosts(), Returns()
+    hosts.cut()
+    hosts.wait(5)
+    waiting = status(hosts.job, hosts.now)
+    restarted = replace(waiting, generation=1, incidents=1)
+    assert [*map(returns.take, (waiting, restarted, replace(restarted, wait=None)))] == ["", "", ""]
+
+
 def test_a_host_that_falls_silent_again_before_the_lighthouse_knows_it_is_not_overlooked() -> None:
     hosts = Hosts()
     hosts.cut()

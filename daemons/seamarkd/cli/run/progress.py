@@ -60,13 +60,16 @@ class Returns:
 
     def __init__(self) -> None:
         self._before: JobStatus | None = None
+        self._at_start = (0, 0)
+        """The generation and the incidents when the wait began. The first status of a restart may still show it."""
 
     def take(self, status: JobStatus) -> str:
         """Returns the text to print for this status, or an empty one."""
         before, self._before = self._before, status
         if before is None or before.wait is None or before.wait.kind != SILENT_HOST:
+            self._at_start = (status.generation, status.incidents)
             return ""
-        is_unharmed = (status.generation, status.incidents) == (before.generation, before.incidents)
+        is_unharmed = (status.generation, status.incidents) == self._at_start
         is_over = status.wait is None or status.wait.kind != SILENT_HOST
         if not is_over or not is_unharmed or status.state not in ("STARTING", "RUNNING", "SUCCEEDED"):
             return ""
