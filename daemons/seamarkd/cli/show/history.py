@@ -92,7 +92,8 @@ def _from_database(source: Source, target: Target) -> History:
             for decision in database.decisions(target.job)
             if target.dataset in ("", decision.dataset) and target.shard in (-1, decision.shard)
         ]
-        summary = f"{record.state.lower()}: {record.result}" if record.result else record.state.lower()
+        result = record.result.removeprefix("stopped: ")
+        summary = f"{record.state.lower()}: {result}" if result else record.state.lower()
         if source.is_copy and record.state not in ENDED:
             # The job may still run on another host.
             summary += f" when its records were copied, {now - record.copied_at:.0f} s ago"
