@@ -53,7 +53,8 @@ from seamarkd.agent.keeper.standby.pool import Rank
 
 def test_the_keeper_imports_only_the_standard_library_and_starts_no_thread() -> None:
     code = f"""
-import importlib.util, os, sys
+import ctypes, importlib.util, os, sys
+sys.modules.pop("threading", None)  # Since Python 3.14, ctypes imports it.
 spec = importlib.util.spec_from_file_location("entry", {str(KEEPER)!r})
 entry = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(entry)
