@@ -24,6 +24,8 @@ import torch
 from seamark._worker.notices import tell_user
 from seamark.integrations.torchtitan import enable_auto_resume
 
+ADAPTER = ("seamark.integrations.torchtitan", "seamark.integrations._torchtitan")
+
 read: dict[tuple[type, str], None] = {}
 hidden: set[tuple[type, str]] = set()
 notes: list[str] = []
@@ -33,7 +35,7 @@ updates: list[object] = []
 def look_up(thing, name):
     caller = sys._getframe(1).f_globals["__name__"]
     is_of_torch = name.startswith("__") or (issubclass(type(thing), torch.nn.Module) and hasattr(torch.nn.Module, name))
-    if caller.startswith("seamark.integrations.torchtitan") and not is_of_torch:
+    if caller.startswith(ADAPTER) and not is_of_torch:
         read[type(thing), name] = None
         if (type(thing), name) in hidden:
             raise AttributeError(f"{type(thing).__qualname__} has no {name}")
