@@ -99,6 +99,22 @@ def test_the_result_sums_up_restarts_lost_time_and_verdicts(changes, known, summ
     assert result_line(replace(calm, **changes), recoveries).plain.endswith(f"succeeded: done (0.0 s, {summary})")
 
 
+@pytest.mark.parametrize(
+    ("state", "incidents", "generation", "summary"),
+    [
+        ("FAILED", 0, 0, "no restart"),
+        ("FAILED", 1, 0, "no restart"),
+        ("FAILED", 3, 2, "2 restarts"),
+        ("FAILED", 2, 2, "2 restarts"),
+        ("ABORTED", 2, 1, "1 restart"),
+        ("CANCELLED", 1, 1, "1 restart"),
+    ],
+)
+def test_the_failure_that_ends_a_job_is_no_restart(state, incidents, generation, summary):
+    ended = replace(RUNS, state=state, incidents=incidents, generation=generation, restarts=0, process_restarts=0)
+    assert result_line(ended, Recoveries()).plain.endswith(f"(0.0 s, {summary})")
+
+
 def test_an_attached_command_skips_earlier_restarts_and_stops_asking():
     recoveries, requests = Recoveries(), 0
     recoveries.observe(replace(RUNS, incidents=1))

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from seamark.protocol.messages import DIFFERS, SILENT_HOST, Incident, JobStatus, ResumeCheck
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, restarts_of, workers_called
+from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of, workers_called
 from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
 from seamarkd.views.checks import counts_line, verdict_line
@@ -240,7 +240,8 @@ def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
     """Describes how a job has ended, with its restarts, the time that they have lost, and the verdicts on them."""
     # A restart with new processes may have replaced one rank, or all.
     with_new = max(status.process_restarts, status.generation)
-    count = max(status.incidents, status.restarts, with_new)
+    # No restart has followed the failure that ended the job.
+    count = max(status.incidents - (status.state in FAILED_STATES), status.restarts, with_new)
     restarts = counted(count, "restart") if count else "no restart"
     if status.restarts:
         restarts += " in process" if status.restarts == count and not with_new else f", {status.restarts} in process"
