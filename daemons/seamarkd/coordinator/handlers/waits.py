@@ -12,7 +12,7 @@ from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.interruptions import as_event
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.job import Job, highest_step
 from seamarkd.coordinator.model.silent_hosts import host_timeout, waits_for_hosts
 from seamarkd.coordinator.model.waits import Judgement
 
@@ -75,7 +75,7 @@ class Waits:
             return [*effects, *(self._cluster.notify_followers(job) if before else [])]
         has_ended = job.finished | job.failed | job.discarded
         slots = [slot for slot in job.slots if slot.member not in has_ended]
-        found = job.waits.judge(now, slots, job.last_step, host_timeout(now, job))
+        found = job.waits.judge(now, slots, highest_step(job), host_timeout(now, job))
         if found is None or found.deadline.left > 0:
             return [*effects, *(self._cluster.notify_followers(job) if before or job.waits.shown else [])]
         if found.wait.kind == SILENT_HOST:
@@ -90,7 +90,7 @@ class Waits:
         who = member, job.processes[member].incarnation, slot.rank, slot.node
         failure = Failure("faulted", *who, -1, Cause(kind="hang", text=why), now, now, now, COORDINATOR)
         self._cluster.add_failure(now, job, as_event(job, failure), alone=False)
-        job.waits.hung(job.last_step, deadline)
+        job.waits.hung(highest_step(job), deadline)
         job.waits.forget_reports()
         # Two hosts that both reach this daemon may have lost the link between them.
         probes = self._reachability.failed(now, job, failure)
