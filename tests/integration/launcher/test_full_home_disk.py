@@ -160,7 +160,9 @@ def test_the_same_command_on_two_hosts_needs_no_room_either(jobs: Jobs) -> None:
     for rank, run in enumerate(runs):
         assert run.finish() == 0, run.text()
         assert f"rank {rank} has a last child" in run.text()
-        assert (run.text().count(NO_LOGS), run.text().count(NO_RECORDS)) == (1, 1), run.text()
+        assert run.text().count(NO_LOGS) == 1, run.text()
+    # The other host's terminal leaves out the notes from before it has joined.
+    assert runs[0].text().count(NO_RECORDS) == 1, runs[0].text()
 
 
 def test_shards_still_wait_for_a_durable_ledger(jobs: Jobs) -> None:
