@@ -14,7 +14,7 @@ class Suspects:
 
     Attributes:
         possible: objects that a snapshot may not cover. They are stored in the trace, so a later process knows them.
-            The terminal names them only if the run differs, or could not be checked.
+            The terminal names them unless the verdict is "identical".
         lost: objects that the latest restore is known to have left without their saved values. Any verdict names them.
     """
 

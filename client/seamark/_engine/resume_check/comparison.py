@@ -131,8 +131,8 @@ def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, s
     else:
         outcome, text = NOT_CHECKED, f"not checked, because {shown.why_not}"
     sentences = [text, f"Not restored: {some(lost, ', ')}" if lost else ""]
-    # Only a comparison can clear the suspects.
-    if possible and outcome in (DIFFERS, NOT_CHECKED):
+    # Only identical losses clear the suspects: a normalization can shrink the effect of lost state to that of noise.
+    if possible and outcome != IDENTICAL:
         sentences.append(f"Snapshots may not cover: {some(possible, ', ')}")
     if differing and not lost and not possible:
         sentences.append(UNSEEN_STATE)

@@ -112,6 +112,8 @@ def test_guesses_are_named_unless_the_repeated_steps_agree():
     first, suspects = first_pass(), {"lost": ("sampler.cursor",), "possible": ("cache",)}
     assert verdict(first, first, **suspects).text.endswith("identical. Not restored: sampler.cursor")
     assert verdict(first, {}, **suspects).text.endswith("Snapshots may not cover: cache")
+    close = verdict(first, with_errors(first, {107: 1e-6}), possible=("cache",))
+    assert (close.outcome, close.text.endswith(" %. Snapshots may not cover: cache")) == ("close", True)
     assert verdict(first, with_errors(first, {107: 0.312}), **suspects).text == (
         "the resumed run differs from step 107 on: loss 2.412, before 2.1. Not restored: sampler.cursor. "
         "Snapshots may not cover: cache"
