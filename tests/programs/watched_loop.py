@@ -31,6 +31,8 @@ def load_batch(fault):
         os.kill(os.getpid(), signal.SIGKILL)
     elif fault == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
+        # The restart wakes the rank before it ends it. In between, it must not use up the steps of the later faults.
+        time.sleep(600)
     elif fault == "raise":
         raise ValueError("a bad batch")
     elif fault == "hang":
