@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from seamark._base import script_files
-from seamark._worker.notices import some, tell_user
+from seamark._worker.notices import log_only, some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 from seamark.integrations.runs import names
 from seamark.integrations.runs.aside import Aside, discard
@@ -397,7 +397,9 @@ class Outputs:
         self.links[path] = first
         self._record.add(self._event(path, "link", is_new=True))
         self.make_again(first)
-        tell_user(
+        # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
+        tell = log_only if self._record.rank else tell_user
+        tell(
             f"the run keeps its output in {os.path.relpath(first)}. Until the run ends, each new name that the script "
             "gives this output is a symlink to that path"
         )

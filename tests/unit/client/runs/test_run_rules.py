@@ -1,5 +1,6 @@
 """The identity of a run, its fingerprint, its record, and the bytes of a log that are its own."""
 
+import os
 import time
 
 import pytest
@@ -84,6 +85,17 @@ def test_the_record_is_bounded():
     for number in range(3 * MOST_PATHS):
         outputs.add(f"/data/{number % 100}/{number}.jpg", "binary", is_new=True)
     assert len(record.read()) == MOST_PATHS
+
+
+def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
+    for rank in range(4):
+        (first := tmp_path / f"{rank}.monday.log").write_text(str(rank))
+        record = RunRecord({})
+        record.rank = rank
+        assert Outputs(record, [], hides=True).link(new := str(tmp_path / f"{rank}.tuesday.log"), str(first))
+        assert os.path.samefile(new, first)
+    (note,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert "0.monday.log" in note
 
 
 def test_neither_a_day_nor_one_of_several_numbers_becomes_a_link():
