@@ -123,7 +123,8 @@ def test_an_update_that_runs_no_hooks_has_snapshots_and_keeps_its_learning_rates
     """The recipe imitates a CUDA graph, which simulated GPUs lack. It has no checkpointer."""
     terminal = train_with_faults(home, "backward:4,update:8", titan("captured_optimizer"), *PRELOAD, timeout=600.0)
     check_same_training(home / "out", train_plainly(home / "plain", titan("captured_optimizer")))
-    assert count_notes(terminal) == 1, terminal
+    # By default, each rank of torchtitan writes a log with the time in its name.
+    assert (count_notes(terminal), terminal.count("the run keeps its output")) == (2, 1), terminal
     assert "CUDA graphs (not tested), torch.compile (not tested):" in next(home.rglob("rank_0.log")).read_text()
 
 
@@ -218,8 +219,7 @@ def test_verify_finds_equal_bits(home: Path) -> None:
 
 
 def test_an_idle_step_stays_within_its_calls(tmp_path: Path) -> None:
-    arguments = (*titan("without_checkpoints")[1:], "--training.steps", "40")
-    script = {"script": PROGRAMS / "counted_module.py", "arguments": arguments}
+    script = {"script": PROGRAMS / "counted_module.py", "arguments": tuple(titan("forty_steps")[1:])}
     with standalone(tmp_path, "--auto-resume", prefix=("env", "--chdir", str(tmp_path)), **script) as run:
         assert run.finish(600) == 0, run.text()
         assert "auto-resume is attached" in run.text()

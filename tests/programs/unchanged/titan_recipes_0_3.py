@@ -61,6 +61,12 @@ def without_checkpoints():
     return config
 
 
+def forty_steps():
+    config = without_checkpoints()
+    config.training.steps = 40
+    return config
+
+
 def with_all_parts():
     return fsdp()
 

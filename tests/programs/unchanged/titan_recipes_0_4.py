@@ -135,6 +135,12 @@ def without_checkpoints():
     return config
 
 
+def forty_steps():
+    config = without_checkpoints()
+    config.training.steps = 40
+    return config
+
+
 def with_all_parts():
     config = fsdp()
     cuda_graph._wrap_with_cuda_graph = lambda function, **_: function
