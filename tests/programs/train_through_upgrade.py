@@ -1,7 +1,7 @@
 """``train_through_upgrade.py KIND OUT``: a training on two ranks that each release can run, for tests of upgrades.
 
-KIND is ``tracked`` (since 0.3.0, without the wrapper), ``live`` (since 0.2.0), ``checkpoints``, or ``late``, which
-first uses ``seamark.checkpoints`` after a pause.
+KIND is ``tracked`` (since 0.3.0, without the wrapper), ``custom`` (a plain loop with a log, for ``--auto-resume``),
+``live`` (since 0.2.0), ``checkpoints``, or ``late``, which first uses ``seamark.checkpoints`` after a pause.
 The ranks pause before the steps in PAUSES, until the file ``OUT/go-STEP`` exists.
 """
 
@@ -75,6 +75,16 @@ def with_track(out: Path) -> torch.Tensor:
     return made["model"][0].detach()
 
 
+def with_custom_loop(out: Path) -> torch.Tensor:
+    model, optimizer = build().values()
+    for step in range(STEPS):
+        model[0].grad = summed_gradient(None, out, model[0], step)
+        optimizer.step()
+        with (out / f"steps-{dist.get_rank()}.csv").open("a") as log:
+            log.write(f"{step}\n")
+    return model[0].detach()
+
+
 def with_checkpoints(call: seamark.CallWrapper, out: Path, first_save: int) -> torch.Tensor:
     state = {"weights": torch.arange(4.0), "step": 0}
     if (out / "saved").exists() and (newest := seamark.checkpoints.latest(out / "saved")):
@@ -101,6 +111,8 @@ def train(kind: str, out: Path, call: seamark.CallWrapper = None) -> None:
     dist.init_process_group("gloo")
     if kind == "tracked":
         weights = with_track(out)
+    elif kind == "custom":
+        weights = with_custom_loop(out)
     elif kind == "live":
         weights = with_live_state(call, out)
     else:
@@ -109,4 +121,4 @@ def train(kind: str, out: Path, call: seamark.CallWrapper = None) -> None:
 
 
 if __name__ == "__main__":
-    (train if sys.argv[1] == "tracked" else seamark.Wrapper()(train))(sys.argv[1], Path(sys.argv[2]))
+    (train if sys.argv[1] in ("tracked", "custom") else seamark.Wrapper()(train))(sys.argv[1], Path(sys.argv[2]))

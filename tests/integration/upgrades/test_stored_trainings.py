@@ -29,5 +29,6 @@ def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
 
 
 @pytest.mark.parametrize("kind", ["loop", "bucket", "transformers", "lightning"])
-def test_a_training_of_the_last_release_can_be_a_parent(tmp_path: Path, kind: str) -> None:
-    check_stored_training(tmp_path, "0.5.0", f"auto-resume-{kind}", as_parent=True)
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_a_training_of_an_earlier_release_can_be_a_parent(tmp_path: Path, version: str, kind: str) -> None:
+    check_stored_training(tmp_path, version, f"auto-resume-{kind}", as_parent=True)

@@ -142,7 +142,7 @@ def test_ranks_without_daemons_keep_their_seamark_through_an_upgrade(
     assert not list(tmp_path.glob("run/seamark/*"))
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0"])
 def test_tracked_jobs_keep_their_release_and_their_step_until_they_move_to_another_node(
     release, wheel, tmp_path, stack
 ):

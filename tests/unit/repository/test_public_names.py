@@ -90,7 +90,7 @@ def surface(**variables: str) -> set[str]:
 
 
 def test_all_members_arguments_commands_and_flags_of_the_last_release_are_kept(tmp_path: Path) -> None:
-    with zipfile.ZipFile(released_wheel("0.5.0")) as wheel:
+    with zipfile.ZipFile(released_wheel("0.6.0")) as wheel:
         wheel.extractall(tmp_path)
     released, today = surface(PYTHONPATH=str(tmp_path)), surface()
     assert {"seamark.track takes save_every", "seamark.Tracked.epochs", "seamark run --auto-resume"} <= released
