@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 extra=${1:-}
 venv=.venv
 version=$(git rev-parse HEAD:setup.cfg 2>/dev/null || cksum <setup.cfg)
-wanted="seamark${extra:+[$extra]} $version"
+wanted=".${extra:+[$extra]} $version"
 
 # The distribution's Python comes first: pyenv builds without optimisations, which costs a sixth of the speed.
 find_python() {
@@ -27,7 +27,7 @@ find_python() {
 }
 
 # An installation for developers also serves users.
-if [[ -x $venv/bin/seamark ]] && grep -qxF -e "$wanted" -e "seamark[dev] $version" "$venv/seamark-installed" 2>/dev/null; then
+if [[ -x $venv/bin/seamark ]] && grep -qxF -e "$wanted" -e ".[dev] $version" "$venv/seamark-installed" 2>/dev/null; then
     exit 0
 fi
 if [[ -n ${PYTHON:-} ]] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then

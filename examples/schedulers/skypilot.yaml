@@ -9,7 +9,8 @@ resources:
 workdir: .
 secrets:
   SEAMARK_SECRET: null
-setup: pip install -r requirements.txt # with seamark[buckets] in it
+# Replace URL with the address of Seamark's repository. The name on PyPI belongs to another project.
+setup: pip install -r requirements.txt "seamark[buckets] @ git+URL"
 run: |
   # SkyPilot ends all hosts once one is lost, so save as soon as the cloud announces a preemption.
   case $(grep -oiE '"cloud": *"[a-z]+"' <<<"$SKYPILOT_CLUSTER_INFO" | tr A-Z a-z) in

@@ -32,7 +32,7 @@ def problem_with(location: str) -> str:
     if not re.fullmatch(r"[\w.-]+(/[^?#]*)?", rest) or {".", ".."} & set(rest.split("/")):
         return f"write the URL as {scheme}://BUCKET/FOLDER. Credentials belong in environment variables or a profile"
     if importlib.util.find_spec("obstore") is None:
-        return f"{scheme}://... needs Seamark's extra [buckets]. Install it with: pip install obstore boto3"
+        return f"{scheme}://... needs more packages: pip install obstore boto3"
     return ""
 
 

@@ -40,7 +40,7 @@ WITHOUT_OPTIONS = "remove options from the URL, and set the user's schema with A
 def psycopg_or_advice() -> None:
     """Raises SettingsError if the client of PostgreSQL is not installed."""
     if importlib.util.find_spec("psycopg") is None:
-        raise SettingsError(["coordinator.database needs psycopg: pip install 'seamark[postgresql]'"])
+        raise SettingsError(["coordinator.database needs psycopg: pip install 'psycopg[binary]'"])
 
 
 class Connection:

@@ -68,7 +68,8 @@ def command(
         from seamarkd.web.server import WebServer, listen
         from seamarkd.web.suite_view import SuiteView
     except ModuleNotFoundError as error:
-        raise SettingsError([f"{error}: the web UI needs more packages: pip install 'seamark[web]'"]) from None
+        problem = f"{error}: the web UI needs more packages: pip install jinja2 starlette uvicorn"
+        raise SettingsError([problem]) from None
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         os.nice(NICENESS)

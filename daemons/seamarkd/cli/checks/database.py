@@ -40,7 +40,7 @@ def database(settings: Settings) -> list[Check]:
     if not url:
         return []
     if importlib.util.find_spec("psycopg") is None:
-        return [Check("problem", "coordinator.database: psycopg is missing", "pip install 'seamark[postgresql]'")]
+        return [Check("problem", "coordinator.database: psycopg is missing", "pip install 'psycopg[binary]'")]
     import psycopg
 
     try:
