@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, Dataset
 from seamark._base.environment import AUTO_RESUME, MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._state.loaders.batches import Epoch
-from seamark._worker.host_memory import MEMFD_NAME
+from seamark._worker.host.host_memory import MEMFD_NAME
 
 BATCH = 32
 ROUNDS = 5
@@ -67,7 +67,7 @@ import contextlib, os, runpy, sys
 sys.argv, around = sys.argv[1:], contextlib.nullcontext()
 if "SEAMARK_AUTO_RESUME" in os.environ:
     from seamark.integrations import auto_resume
-    from seamark.integrations.own_loops import hooks
+    from seamark._auto.loops import hooks
     auto_resume.install()
     around = hooks.running_script(sys.argv)
 with around:

@@ -15,8 +15,8 @@ import torch.distributed as dist
 from rich.table import Table
 
 from harness.command import BenchmarkRun, json_option
-from seamark._worker import compute_time
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity import compute_time
+from seamark._worker.activity.progress import ProgressPage
 
 STEPS = 100
 """In a turn."""

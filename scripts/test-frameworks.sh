@@ -38,7 +38,7 @@ for name; do
     case $name in
     trl)
         install trl peft torchao
-        python -m pytest tests/unit/client/integrations/test_frozen_weights.py
+        python -m pytest tests/unit/client/auto/trainers/test_frozen_weights.py
         python -m pytest tests/integration/frameworks/test_auto_resume_trl.py tests/integration/auto_resume/test_patches.py
         python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
         on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
@@ -88,7 +88,7 @@ for name; do
         install transformers==5.3.0 lightning==2.5.0.post0
         # That release can't be imported beside the present ones of these.
         python -m pip uninstall --quiet --yes kernels peft
-        python -m pytest tests/unit/client/integrations/test_auto_resume_{trainer,lightning_trainer}.py
+        python -m pytest tests/unit/client/auto/trainers/test_auto_resume_{trainer,lightning_trainer}.py
         # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
         CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step

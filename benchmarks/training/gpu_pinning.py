@@ -13,7 +13,7 @@ from multiprocessing.synchronize import Barrier
 import torch
 
 from seamark._storage.memory.slots import REST_FACTOR, SnapshotSlot
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 
 
 def launch_seconds(tensor: torch.Tensor) -> float:

@@ -56,7 +56,7 @@ def count_time_of(owner: Any, name: str) -> None:
 
 transformers.trainer.DEFAULT_CALLBACKS.append(Report)
 if sys.argv.pop(1) == "auto-resume":
-    from seamark._resume.lifecycle import Lifecycle
+    from seamark._engine.lifecycle import Lifecycle
 
     count_time_of(Lifecycle, "step_begins")
     count_time_of(Lifecycle, "step_ended")

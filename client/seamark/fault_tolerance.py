@@ -17,7 +17,10 @@ from typing import Any
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.ignored_arguments import ignore
-from seamark._worker.calculated_timeouts import (
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.activity.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.hangs.calculated_timeouts import (
     FIRST,
     NEXT,
     Durations,
@@ -30,9 +33,6 @@ from seamark._worker.calculated_timeouts import (
     timeouts_for,
     to_checkpoint,
 )
-from seamark._worker.canaries import worker_page
-from seamark._worker.notices import tell_user
-from seamark._worker.progress import Phase, ProgressPage, Timeouts
 from seamark.sections import section
 
 FIRST_HEARTBEAT = 3_600.0

@@ -7,7 +7,7 @@ every worker and gives it half a minute or more. A signal handler could run in t
 function runs at the next ``call.ping()``, between two steps.
 """
 
-from seamark._worker.preemption import (
+from seamark._worker.stops.preemption import (
     EXIT_CODE,
     attach,
     end_at_sigterm,

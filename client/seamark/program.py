@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping
 
 from seamark._base.environment import AUTO_RESUME, CHOSEN_THREADS, COMMAND, MEMORY_FD, WORKER
-from seamark._worker.progress import PROGRESS_FD
+from seamark._worker.activity.progress import PROGRESS_FD
 
 NOT_FOUND = 127
 """The exit code if the program can't be run, which matches a shell's "command not found"."""

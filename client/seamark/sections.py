@@ -12,8 +12,8 @@ from collections import deque
 from typing import Self
 
 from seamark._base.environment import INCARNATION
-from seamark._worker.canaries import worker_page
-from seamark._worker.progress import MAX_SECTIONS, ProgressPage, name_words
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.activity.progress import MAX_SECTIONS, ProgressPage, name_words
 
 _numbers = itertools.count(1)
 _free: deque[int] = deque(range(MAX_SECTIONS))

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Self
 from torch.utils.data import IterableDataset, get_worker_info
 
 from seamark import sharding
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
 from seamark.failures.exceptions import export_mappings, import_mappings
 from seamark.protocol.messages import CheckpointShard, CompleteShard, Dataset, ShardLease
 from seamark.sharded import current_batch

@@ -145,7 +145,7 @@ def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_sh
     import datasets
     from torchtitan.hf_datasets import DatasetConfig, text_datasets
 
-    from seamark.integrations._torchtitan.loop import has_shuffle_buffer
+    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
 
     data = datasets.Dataset.from_dict({"text": [*"abcd"]})
     data = data.to_iterable_dataset() if is_stream else data
@@ -169,7 +169,7 @@ def recipes(monkeypatch: pytest.MonkeyPatch):
 def test_a_buffer_that_is_lost_is_found_behind_a_grain_loader(recipes) -> None:
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    from seamark.integrations._torchtitan.loop import has_shuffle_buffer
+    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
 
     source = recipes.STREAM.build()
     source._dataset = source._dataset.shuffle(seed=1)
@@ -189,9 +189,9 @@ def test_a_grain_loader_goes_on_exactly_from_each_position(
     """Each batch comes from a new loader, so that one state follows from another, through several epochs."""
     from torchtitan.components import data, tokenizer
 
+    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
     from seamark._state.encoding import from_bytes, to_bytes
     from seamark._state.state_dicts import from_builtin, to_builtin
-    from seamark.integrations._torchtitan.loop import has_shuffle_buffer
 
     config = recipes.loader(getattr(recipes, source), streaming_shuffle_buffer_size=5, max_num_documents=most_documents)
     config.dataset = getattr(data, packing)(dataset=config.dataset.dataset)

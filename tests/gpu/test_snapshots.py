@@ -419,7 +419,7 @@ try:
         if not is_first or step < 2 or (step, RANK) == (2, 0):
             dist.all_reduce(ones)
         totals["sum"] += ones if sys.argv[1] == "tensor" else ones[0].item()
-except seamark._worker.fence.InvalidStateError as error:
+except seamark._worker.stops.fence.InvalidStateError as error:
     say("refused", [str(error), [path.name for path in OUT.glob("saved/**/*.pt")]])
     (OUT / f"refused_{RANK}").touch()
     wait_until(lambda: len(list(OUT.glob("refused_*"))) == 2)

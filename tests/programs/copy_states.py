@@ -23,7 +23,7 @@ from seamark._storage.memory.slots import Slots
 from seamark._torch import group
 from seamark._torch.membership import StrangerError
 from seamark._torch.torch_threads import wait_for_torch_threads
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 
 SECRETS = {"secret": secrets.token_hex(32), "other": secrets.token_hex(32), "none": ""}
 VERSION = Version(1, "attempt", 2)

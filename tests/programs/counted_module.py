@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import seamark
 from seamark._engine import pacing
-from seamark._worker import compute_time
+from seamark._worker.activity import compute_time
 
 OWN = os.path.dirname(seamark.__file__)
 # No snapshot looks into a module without a file.

@@ -12,13 +12,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from seamark._auto.adapters.attaching import Unsupported
+from seamark._auto.adapters.attributes import Holder
+from seamark._auto.deepspeed import engine as deepspeed_engine
 from seamark._state.state_dicts import copied
 from seamark._state.tracked_state import TrackedState
 from seamark._state.trained import stable_entries
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.integrations._core.attaching import Unsupported
-from seamark.integrations._core.attributes import Holder
-from seamark.integrations._deepspeed import deepspeed_engine
 
 ON_GPU = torch.cuda.is_available()
 BF16 = {"bf16": {"enabled": True}}

@@ -10,7 +10,7 @@ import torch
 
 import seamark
 from seamark._engine.pacing import Pacing
-from seamark._worker.hook_errors import contained
+from seamark._worker.errors.hook_errors import contained
 
 VARIANT, RANK = sys.argv[1], int(os.environ["RANK"])
 

@@ -21,10 +21,10 @@ from pathlib import Path
 
 import torch
 
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 from seamark.integrations.torchtitan import enable_auto_resume
 
-ADAPTER = ("seamark.integrations.torchtitan", "seamark.integrations._torchtitan")
+ADAPTER = ("seamark.integrations.torchtitan", "seamark._auto.trainers.torchtitan")
 
 read: dict[tuple[type, str], None] = {}
 hidden: set[tuple[type, str]] = set()

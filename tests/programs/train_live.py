@@ -28,7 +28,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import seamark
 from seamark._state import transfer
-from seamark._worker.host_memory import host_memory
+from seamark._worker.host.host_memory import host_memory
 
 parser = argparse.ArgumentParser()
 parser.add_argument("out", type=Path)

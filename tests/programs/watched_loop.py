@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 import seamark
-from seamark._worker.running_calls import current_call, watched
+from seamark._worker.calls.running_calls import current_call, watched
 
 out, steps, faults = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3].split(",")
 rank = int(os.environ["RANK"])

@@ -104,7 +104,7 @@ def run_job(ranks, timeout):
     from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
     from seamark._base.system_calls import memfd_create
     from seamark._storage.last_save import save_all
-    from seamark._worker.host_memory import MEMFD_NAME, host_memory
+    from seamark._worker.host.host_memory import MEMFD_NAME, host_memory
 
     os.environ.update({AUTO_RESUME: str(os.getpid()), MEMORY_FD: str(memfd_create(MEMFD_NAME))})
     for restarts in range(1 + RESTARTS):

@@ -61,7 +61,7 @@ def fail(number, kind, *, rank, visit):
     if kind == "exception":
         raise RuntimeError(f"the planned failure {number}")
     from seamark import preemption
-    from seamark._worker.script_handlers import stop_request
+    from seamark._worker.stops.script_handlers import stop_request
 
     os.mknod(RECORDS / "sigterm")
     while not preemption.has_sigterm() and not stop_request():

@@ -4,7 +4,7 @@ from seamark._storage.memory.copying import Copy
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.sharing import Role
 from seamark._storage.memory.slots import Slots
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 
 
 class Copier:

@@ -12,7 +12,7 @@ import psutil
 
 from seamark._storage.memory.retention import StoredSnapshot, restorable
 from seamark._storage.memory.slots import slots_in
-from seamark._worker.host_memory import MEMFD_NAME, HostMemory
+from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory
 from support.standalone import wait_for
 
 

@@ -18,7 +18,7 @@ import pytest
 from seamark._base.environment import MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._torch.torch_threads import wait_for_torch_threads
-from seamark._worker.host_memory import MEMFD_NAME, HostMemory
+from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
 
 
@@ -62,7 +62,7 @@ class Call:
     def replace_process(self) -> None:
         """Forgets all that a new process, or a new run of the script, would not know."""
         from seamark._engine import trainings
-        from seamark._worker import notices
+        from seamark._worker.connection import notices
         from seamark.checkpointing import job_lock
 
         self.kept_live = None
@@ -99,7 +99,8 @@ def new_process() -> None:
     from seamark._engine import trainings
     from seamark._state.loaders import process_loaders
     from seamark._storage.disk.disk_storage import _postponed, wait_for_writes
-    from seamark._worker import call, notices, running_calls
+    from seamark._worker.calls import call, running_calls
+    from seamark._worker.connection import notices
     from seamark.checkpointing import job_lock
 
     running_calls._process.whole = None
@@ -116,7 +117,7 @@ def new_process() -> None:
 def end_job() -> bool:
     """Makes the last save, and returns whether it had no error. The next run has an empty memory."""
     from seamark._storage.last_save import save_all
-    from seamark._worker.host_memory import host_memory
+    from seamark._worker.host.host_memory import host_memory
 
     new_process()
     saved = save_all(host_memory(), ranks_have_ended=True)
@@ -139,7 +140,7 @@ def _no_sigterm_is_left() -> Iterator[None]:
     """A training keeps its handler of SIGTERM, and remembers the signal, until the process ends."""
     before = signal.getsignal(signal.SIGTERM)
     yield
-    if preemption := sys.modules.get("seamark._worker.preemption"):
+    if preemption := sys.modules.get("seamark._worker.stops.preemption"):
         preemption._sigterm_received, preemption._save = False, None
         preemption._remove_handler()
         preemption._entered.clear()

@@ -11,7 +11,7 @@ from torch._dynamo.utils import counters
 import seamark
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._storage import traces
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 from support.one_rank import end_job
 
 

@@ -14,11 +14,11 @@ TIERS = {
     "unit": 1,
     "simulation": 2,
     # These unit tests train models, import frameworks, or need PostgreSQL.
+    "unit/client/auto/loops": 2,
+    "unit/client/auto/trainers": 2,
     "unit/client/checkpointing": 2,
     "unit/client/engine": 2,
-    "unit/client/integrations": 2,
     "unit/client/live": 2,
-    "unit/client/own_loops": 2,
     "unit/client/tracking": 2,
     "unit/coordinator/storage": 2,
     "unit/repository": 2,

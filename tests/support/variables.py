@@ -12,8 +12,8 @@ from seamark._state.variables import leave_out
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
-from seamark._worker.notices import tell_user
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 
 
 @pytest.fixture

@@ -7,7 +7,12 @@ therefore aliased to the loaded modules.
 
 import sys
 
-MOVED = {"canaries": "_worker", "inprocess.exceptions": "_base", "preemption": "_worker", "progress": "_worker"}
+MOVED = {
+    "canaries": "_worker.activity",
+    "inprocess.exceptions": "_base",
+    "preemption": "_worker.stops",
+    "progress": "_worker.activity",
+}
 """By the old path of a module that must exist only once, the folder that has it now."""
 
 

@@ -9,8 +9,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.exceptions import RestartAbort
 from seamark._state.training_state import TrainingState
 from seamark._torch.modules import scaler_stages
-from seamark._worker import frameworks
-from seamark._worker.notices import tell_user
+from seamark._worker.calls import frameworks
+from seamark._worker.connection.notices import tell_user
 
 PORT = (
     "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the "

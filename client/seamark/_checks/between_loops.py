@@ -10,7 +10,7 @@ from seamark._checks.loop_source import ForStatement
 from seamark._checks.untracked import name_what_begins_anew
 from seamark._state.training_state import TrainingState
 from seamark._torch.group import gather
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 
 class IdleParameters:

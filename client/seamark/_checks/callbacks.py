@@ -10,7 +10,7 @@ from types import FunctionType
 from seamark._base.user_code import is_users_function
 from seamark._checks.loop_source import definitions_of
 from seamark._torch.modules import registered_names
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 SETUP = ("__init__", "setup", "configure_", "prepare_")
 """The name prefixes of setup methods, which run again on resume."""

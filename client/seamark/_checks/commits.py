@@ -21,7 +21,7 @@ from seamark._state.state_dicts import parameters_of, to_builtin, unprepared
 from seamark._state.training_state import TrainingState
 from seamark._torch.ddp import hook_states, wrappers_of
 from seamark._torch.tensors import is_sharded, local, tensors_in, version_of
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 WATCHED_STEPS = 100
 """The number of steps after each start in which gradients are checked. The check may force a CPU-GPU sync."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from seamark._worker.call import Call
+from seamark._worker.calls.call import Call
 
 MOST_OBJECTS = 1_000
 """The number of objects after which the breadth-first search stops."""

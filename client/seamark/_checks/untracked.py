@@ -19,7 +19,7 @@ from seamark._state.state_dicts import parameters_of, unprepared
 from seamark._state.training_state import TrainingState
 from seamark._torch.modules import non_persistent_buffers
 from seamark._torch.tensors import local
-from seamark._worker.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_user
 
 REPEATED_LINES = (
     "the loop writes a file, which after a restart may have the lines of a repeated step twice, and loses its earlier "

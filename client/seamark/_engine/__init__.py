@@ -1,5 +1,8 @@
 """The snapshot and checkpoint engine behind ``track``, ``call.live`` and the framework integrations.
 
+Adapters report to a ``lifecycle``, whose transitions are a pure table in ``phases``. It holds a ``pending_state`` until
+the script reaches its position, and runs the ``duties`` before a step, one of which is the ``drill``.
+
 ``training_run`` chooses where to resume from, writes checkpoints, and stops on SIGTERM. ``save_schedule`` decides when
 a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes, and ``bad_steps`` keeps NaN out of
 snapshots.

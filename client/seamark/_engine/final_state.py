@@ -10,7 +10,7 @@ from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.disk_storage import write_postponed as write_postponed
 from seamark._storage.disk.object_directory import open_directory
 from seamark._torch.group import gather, own_rank
-from seamark._worker.call import Call
+from seamark._worker.calls.call import Call
 from seamark.checkpointing.job_lock import WrongDirectory
 
 

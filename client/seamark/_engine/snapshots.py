@@ -29,12 +29,12 @@ from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
-from seamark._worker.call import Call
-from seamark._worker.hook_errors import contained, has_failed
-from seamark._worker.notices import log_only, tell_user
-from seamark._worker.preemption import has_sigterm
-from seamark._worker.steps import STEPS
-from seamark._worker.updates import UPDATES
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.activity.updates import UPDATES
+from seamark._worker.calls.call import Call
+from seamark._worker.connection.notices import log_only, tell_user
+from seamark._worker.errors.hook_errors import contained, has_failed
+from seamark._worker.stops.preemption import has_sigterm
 
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""

@@ -16,10 +16,10 @@ from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
-from seamark._worker.drill_stage import follows_drill
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.state_settings import Overhead, StateSettings
-from seamark._worker.steps import STEPS
+from seamark._worker.stops.drill_stage import follows_drill
 
 
 class Stopwatch:

@@ -5,7 +5,7 @@ Each entry point calls `open` and `restore`, and then the methods for its kind o
 ============================  ========================================  ==============================
 loop                          in each step                              the disk gets
 ============================  ========================================  ==============================
-``track``, ``--auto-resume``  what ``_resume/lifecycle.py`` calls       a snapshot
+``track``, ``--auto-resume``  what ``_engine/lifecycle.py`` calls       a snapshot
 ``call.live``                 `begin_step`, `after_commit`, `end_step`  a copy of the committed state
 ``fit``, ``train``            also `must_save`, `after_save`            the framework's own checkpoint
 ============================  ========================================  ==============================
@@ -51,14 +51,14 @@ from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch.background import EXIT_PATIENCE
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
-from seamark._worker.call import Call
-from seamark._worker.hook_errors import contained, has_failed
-from seamark._worker.notices import abort_job, report_save, report_training, tell_if_alone, tell_user
-from seamark._worker.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
-from seamark._worker.running_calls import watched
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.activity.updates import UPDATES
+from seamark._worker.calls.call import Call
+from seamark._worker.calls.running_calls import watched
+from seamark._worker.connection.notices import abort_job, report_save, report_training, tell_if_alone, tell_user
+from seamark._worker.errors.hook_errors import contained, has_failed
 from seamark._worker.state_settings import Overhead, StateSettings
-from seamark._worker.steps import STEPS
-from seamark._worker.updates import UPDATES
+from seamark._worker.stops.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 from seamark.checkpointing.marks import CheckpointError
 

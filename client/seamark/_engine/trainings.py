@@ -22,9 +22,9 @@ from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.memory.index import own_host
 from seamark._storage.save_order import FINISHED, Finished, SaveNotes
 from seamark._torch.group import gather, own_rank
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.launched import rank_memory
-from seamark._worker.notices import report_found, some, tell_user
+from seamark._worker.connection.notices import report_found, some, tell_user
+from seamark._worker.host.host_memory import HostMemory
+from seamark._worker.host.launched import rank_memory
 from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
 LIST = "trainings "

@@ -44,6 +44,6 @@ if __name__ == "sitecustomize":
             if "SEAMARK_VERIFY_RUN" in os.environ:
                 importlib.import_module("seamark.verifying.installing").install_below_command()
             if "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ:
-                importlib.import_module("seamark.integrations._core.launched_programs").install()
+                importlib.import_module("seamark._auto.install.launched_programs").install()
         except Exception as error:
             sys.meta_path.insert(0, _TellAtTorch(error))

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
 from seamark._torch.ddp import gradient_buckets, hook_states, rebuild_buckets, reduce_zeros, wrappers_of
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 
 class DdpState:

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from seamark._worker.notices import some, tell_user
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 
 SUMS = struct.Struct("<16d")
 PIECE = 1 << 20

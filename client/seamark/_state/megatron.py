@@ -17,8 +17,8 @@ import torch
 from torch import nn
 
 from seamark._state.stateful import Value
-from seamark._worker.notices import tell_user
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 
 TESTED = (0, 16)
 DATA_PARALLEL = "megatron.core.distributed."

@@ -21,8 +21,8 @@ from seamark._state.encoding import NotCopied, from_bytes, memory_of, to_bytes
 from seamark._state.random_numbers import RANDOM_NUMBERS
 from seamark._state.stateful import Value
 from seamark._torch.group import gather
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import HostMemory
 
 log = logging.getLogger("seamark.live")
 

@@ -128,7 +128,7 @@ class Metadata(TypedDict, total=False):
     variables: dict[str, Any]
     """Changes to the script's variables, and to attributes outside of the objects' state dicts (``variables``)."""
     levels: list[dict[str, Any]]
-    """The running custom loops, outermost first (``integrations/own_loops``)."""
+    """The running custom loops, outermost first (``_auto/loops``)."""
     loop_without_optimizer: str
     """The site of the loop in which each backward pass counts as an update."""
     endless_passes: list[dict[str, Any]]
@@ -142,11 +142,11 @@ class Metadata(TypedDict, total=False):
     later_files: list[str]
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
     streams: list[str]
-    """The open files that a resume can't continue (``integrations/runs/writers/streams.py``)."""
+    """The open files that a resume can't continue (``_auto/files/writers/streams.py``)."""
     updated_files: dict[str, bytes | None]
-    """The content of the files that training changes in place (``integrations/runs/writers/updates.py``)."""
+    """The content of the files that training changes in place (``_auto/files/writers/updates.py``)."""
     growing_files: dict[str, int]
-    """The sizes of the growing files that steps rewrite as a whole (``integrations/runs/writers/rewrites.py``)."""
+    """The sizes of the growing files that steps rewrite as a whole (``_auto/files/writers/rewrites.py``)."""
     position_in_the_epoch: PackedPosition | None
     """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]

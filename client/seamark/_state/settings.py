@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._state.state_dicts import to_builtin
 from seamark._torch.tensors import tree_leaves
-from seamark._worker.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_user
 
 UNCHANGING = {bool, float, int, type(None), str}
 """Immutable types, whose values need not be copied."""

@@ -37,8 +37,8 @@ from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._torch.modules import all_buffers, non_persistent_buffers
 from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
+from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.hangs.stall_timeouts import PAUSES
-from seamark._worker.suspects import SUSPECTS
 
 HOOKS = "state of DDP's communication hook"
 

@@ -29,8 +29,8 @@ from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
 from seamark._torch.modules import all_buffers, scaler_stages
 from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
-from seamark._worker.running_calls import is_in_wrapped_function
-from seamark._worker.updates import UPDATES
+from seamark._worker.activity.updates import UPDATES
+from seamark._worker.calls.running_calls import is_in_wrapped_function
 
 BUILD = "build() returned"
 

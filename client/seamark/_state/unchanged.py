@@ -27,7 +27,7 @@ from seamark._state.variables import leave_out
 from seamark._torch.group import gather, world_size
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import has_memory, is_sharded, local, version_of
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.errors.suspects import SUSPECTS
 
 LEAST_BYTES = 16 << 20
 """The minimum total size of frozen tensors, in bytes, for which they are omitted from snapshots."""

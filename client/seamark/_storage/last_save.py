@@ -32,8 +32,8 @@ from seamark._storage.memory.description import PREFIX, Description, decode, is_
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
 from seamark._storage.traces import COPY, OWN, traces_in, write_traces
-from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
-from seamark._worker.notices import print_line, report_last_save, report_save
+from seamark._worker.connection.notices import print_line, report_last_save, report_save
+from seamark._worker.host.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
 
 PATIENCE = 5.0
 """Seconds without write progress from other hosts after which this host stops waiting for them."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 
 ORDER = "order for the outputs"
 

@@ -15,7 +15,7 @@ from seamark._base.urls import is_url
 from seamark._objects.credentials import access_to
 from seamark._storage.memory.description import PREFIX
 from seamark._storage.memory.retention import Version
-from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
+from seamark._worker.host.host_memory import SAVE_ORDER, Area, HostMemory
 
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
 """Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""

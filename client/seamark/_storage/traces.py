@@ -15,7 +15,7 @@ import msgspec
 
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 
 OWN, COPY = "trace of rank ", "copy of the trace of rank "
 """Name prefixes of areas in host memory. The rank is appended."""

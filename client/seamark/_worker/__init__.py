@@ -1,18 +1,14 @@
 """A worker's interface to its agent: progress reports, warnings, hangs, interrupts, SIGTERM and host memory.
 
-Communication with the agent: ``agent_client``, ``session``, ``notices``, ``call``, ``running_calls`` and
-``unwrapped_loops``.
+calls       the interface through which a training loop reports, with or without the wrapper
+connection  the socket to the agent, and the notices for the user
+activity    the progress page, steps, updates and their times
+hangs       the evidence of a hang, and its timeouts
+errors      reports of the script's exceptions, and Seamark's own errors in hooks
+stops       SIGTERM, the script's signal handlers, and the wrapper's interrupt
+host        the job's memory on this host, and the ranks that another launcher starts
 
-Progress and failure detection: ``progress``, ``progress_signs``, ``steps``, ``updates``, ``compute_time``,
-``timeouts``, ``calculated_timeouts``, ``canaries`` and ``hangs``.
-
-Handling of errors and signals: ``interrupt``, ``fence``, ``frameworks``, ``error_report``, ``outage_report``,
-``training_errors``, ``likely_variables``, ``hook_errors``, ``preemption``,
-``user_stops``, ``drill_stage`` and ``script_handlers``.
-
-Snapshot memory and limits: ``host_memory`` and ``state_settings``.
-
-Ranks that another launcher starts: ``launched`` and ``rank_sets``.
+Fork servers of all releases import ``outage_report`` and ``user_stops`` by their paths, so these stay here.
 """
 
 import seamark._base  # noqa: F401 - it has to come first, for the reason in legacy_modules.py

@@ -23,8 +23,8 @@ def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
         is_failure = not isinstance(error, SystemExit) or error.code
         if is_failure and (cause := outage_in(error)):
             # Imported only here: any other exception ends the script without the sockets' import time.
-            from seamark._worker.notices import report_outage
+            from seamark._worker.connection.notices import report_outage
 
             report_outage(cause, earlier_state)
-        elif is_failure and (training_errors := sys.modules.get("seamark._worker.training_errors")):
+        elif is_failure and (training_errors := sys.modules.get("seamark._worker.errors.training_errors")):
             training_errors.report_training_error(error)

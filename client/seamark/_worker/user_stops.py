@@ -10,8 +10,8 @@ when a worker fails, and ends the job instead of restarting it.
 
 from __future__ import annotations
 
-from seamark._worker import launched
-from seamark._worker.host_memory import DEBUGGER_QUIT, INTERRUPTED, SAVES_AT_SIGTERM, HostMemory
+from seamark._worker.host import launched
+from seamark._worker.host.host_memory import DEBUGGER_QUIT, INTERRUPTED, SAVES_AT_SIGTERM, HostMemory
 
 QUIT_REASON = "the debugger was quit, or its input has ended"
 

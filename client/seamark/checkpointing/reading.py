@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from seamark._base.urls import refuse_url
-from seamark._worker.notices import report_found, tell_user
+from seamark._worker.connection.notices import report_found, tell_user
 from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
 from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, is_sha256, parse

@@ -19,9 +19,9 @@ import xxhash
 
 from seamark._base.environment import INCARNATION
 from seamark._base.urls import refuse_url
-from seamark._worker import fence
-from seamark._worker.fence import InvalidStateError
-from seamark._worker.notices import report_save
+from seamark._worker.connection.notices import report_save
+from seamark._worker.stops import fence
+from seamark._worker.stops.fence import InvalidStateError
 from seamark.checkpointing.digests import digest_of, identity, remember
 from seamark.checkpointing.files import (
     PAUSE,
@@ -43,7 +43,7 @@ from seamark.checkpointing.streams import Streaming
 from seamark.checkpointing.tidying import remove_lone_marker
 
 if TYPE_CHECKING:
-    from seamark._worker.progress import ProgressPage
+    from seamark._worker.activity.progress import ProgressPage
 
 REMOVED_TOGETHER = 100
 WRITER_PATIENCE = 5.0
@@ -192,7 +192,7 @@ def _page() -> ProgressPage | None:
 @functools.cache
 def _page_of(incarnation: str, pid: int) -> ProgressPage | None:
     """Opens the progress page, trying only once per process because each failure may leak a file descriptor."""
-    from seamark._worker.canaries import worker_page
+    from seamark._worker.activity.canaries import worker_page
 
     try:
         return worker_page(incarnation)

@@ -10,7 +10,7 @@ import os
 import time
 from pathlib import Path
 
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.digests import OutOfTimeError, identity, said_before, turn
 from seamark.checkpointing.files import claimed, fsync, marker_of, move, names_in, path_of, steps
 from seamark.checkpointing.marks import CheckpointError

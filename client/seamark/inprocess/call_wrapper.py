@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
-from seamark._worker.call import Call
+from seamark._worker.calls.call import Call
 from seamark.inprocess.state import State
 from seamark.store.state_dict import StateDict
 

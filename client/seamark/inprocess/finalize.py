@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
-from seamark._worker.timeouts import call_within, seconds
+from seamark._worker.hangs.timeouts import call_within, seconds
 from seamark.inprocess.base import Component
 from seamark.inprocess.state import State
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from seamark._base.exceptions import HealthCheckError
-from seamark._worker.timeouts import call_within, seconds
+from seamark._worker.hangs.timeouts import call_within, seconds
 from seamark.inprocess.base import Component
 from seamark.inprocess.state import State
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from seamark._worker.timeouts import call_within
+from seamark._worker.hangs.timeouts import call_within
 
 log = logging.getLogger("seamark.inprocess.wrapper")
 

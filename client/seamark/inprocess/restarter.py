@@ -26,22 +26,22 @@ from seamark._torch import async_saves, communicators, gpu, nccl
 from seamark._torch.aborts import ProcessGroups
 from seamark._torch.distributed import group_names
 from seamark._torch.rendezvous import EnvRendezvous
-from seamark._worker import fence, preemption
-from seamark._worker.canaries import worker_page
-from seamark._worker.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
-from seamark._worker.fence import Fence
-from seamark._worker.frameworks import forget_process_group
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.activity.progress import Phase, Timeouts
+from seamark._worker.activity.progress_signs import signs_of
+from seamark._worker.calls.frameworks import forget_process_group
+from seamark._worker.calls.running_calls import running
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.connection.session import Session
+from seamark._worker.errors.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.hangs.native_block import GPU_STUCK_AFTER, STUCK_AFTER, NativeBlock
 from seamark._worker.hangs.signs_of_life import Signs, interval
 from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
-from seamark._worker.interrupt import REPEAT_INTERVAL, Interrupter
-from seamark._worker.notices import tell_user
-from seamark._worker.progress import Phase, Timeouts
-from seamark._worker.progress_signs import signs_of
-from seamark._worker.running_calls import running
-from seamark._worker.session import Session
+from seamark._worker.stops import fence, preemption
+from seamark._worker.stops.fence import Fence
+from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.failures.cuda import loses_context

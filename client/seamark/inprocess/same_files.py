@@ -8,7 +8,7 @@ from typing import Any
 
 from seamark._base.shortening import listed
 from seamark._base.source_files import SOURCE_FILES
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 _compared: set[str] = set()
 

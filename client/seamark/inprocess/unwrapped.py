@@ -10,8 +10,8 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import ParamSpec, TypeVar
 
-from seamark._worker import preemption
-from seamark._worker.running_calls import UnwrappedCall, running
+from seamark._worker.calls.running_calls import UnwrappedCall, running
+from seamark._worker.stops import preemption
 from seamark.inprocess.arguments import call_parameter, with_call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.state import Mode, State

@@ -16,9 +16,9 @@ from seamark._base.exceptions import RestartError
 from seamark._base.ignored_arguments import ignore
 from seamark._base.value_checks import suggest
 from seamark._torch.torch_support import check_torch
-from seamark._worker.frameworks import who_made_a_group
-from seamark._worker.interrupt import DEFAULT_SIGNAL
-from seamark._worker.timeouts import GRACE, HARD, IDLE, STEP, timeouts
+from seamark._worker.calls.frameworks import who_made_a_group
+from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP, timeouts
+from seamark._worker.stops.interrupt import DEFAULT_SIGNAL
 from seamark.inprocess.arguments import call_parameter, check_arguments, with_call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import Component, Components

@@ -28,6 +28,21 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback, LightningModule, Trainer
 
+from seamark._auto.adapters.attaching import attach
+from seamark._auto.trainers.adapter import TrainerAdapter
+from seamark._auto.trainers.lightning.data import go_to, has_random_order, set_order, states_of_loaders
+from seamark._auto.trainers.lightning.loop import (
+    fetcher_of,
+    leave_finished_epoch,
+    metrics_of,
+    second_half_first,
+    states_in,
+    trained_batches,
+)
+from seamark._auto.trainers.lightning.snapshots import WithSeeds, why_not, with_own_loading
+from seamark._auto.trainers.own_checkpoints.directories import directory_of, next_training, tell_of_continuing
+from seamark._auto.trainers.own_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark._auto.trainers.own_checkpoints.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 from seamark._base.patching import wrapped
 from seamark._checks.callbacks import name_unsaved
 from seamark._engine import save_schedule
@@ -36,26 +51,11 @@ from seamark._state.encoding import to_bytes
 from seamark._state.random_numbers import get_random_numbers, set_random_numbers
 from seamark._torch import gpu
 from seamark._torch.group import on_all_ranks
-from seamark._worker.launched import rank_memory
-from seamark._worker.notices import tell_user
-from seamark._worker.preemption import take_sigterm_back
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.launched import rank_memory
+from seamark._worker.stops.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.integrations import auto_resume
-from seamark.integrations._core.trainer_adapter import TrainerAdapter
-from seamark.integrations._lightning.data import go_to, has_random_order, set_order, states_of_loaders
-from seamark.integrations._lightning.loop import (
-    fetcher_of,
-    leave_finished_epoch,
-    metrics_of,
-    second_half_first,
-    states_in,
-    trained_batches,
-)
-from seamark.integrations._lightning.snapshots import WithSeeds, why_not, with_own_loading
-from seamark.integrations._trainer_checkpoints.directories import directory_of, next_training, tell_of_continuing
-from seamark.integrations._trainer_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
-from seamark.integrations._trainer_checkpoints.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 
 KEEP = 2
 """The number of most recent checkpoints to keep."""
@@ -77,7 +77,7 @@ class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be install
     """
 
     def __new__(cls) -> Any:
-        auto_resume.attach("seamark.integrations._lightning.snapshots")
+        attach("seamark._auto.trainers.lightning.snapshots")
         other = getattr(sys.modules.get("pytorch_lightning"), "Callback", Callback)
         return super().__new__(cls if issubclass(cls, other) else _with_base(cls, other))  # type: ignore[arg-type]
 

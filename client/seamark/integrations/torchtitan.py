@@ -8,7 +8,7 @@ config.build().train()
 
 from __future__ import annotations
 
-from seamark.integrations import auto_resume
+from seamark._auto.adapters.attaching import attach
 
 
 def enable_auto_resume() -> None:
@@ -16,4 +16,4 @@ def enable_auto_resume() -> None:
 
     Under torchrun, running the script again resumes from the checkpoints that Seamark writes to ``dump_folder``.
     """
-    auto_resume.attach("seamark.integrations._torchtitan.loop")
+    attach("seamark._auto.trainers.torchtitan.loop")

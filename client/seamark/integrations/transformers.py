@@ -18,20 +18,20 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import TrainOutput
 
-from seamark._checks.callbacks import name_unsaved
-from seamark._engine.training_run import TrainingRun
-from seamark._worker.notices import tell_user
-from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.integrations._core.trainer_adapter import TrainerAdapter
-from seamark.integrations._trainer_checkpoints.directories import directory_of, next_training, tell_of_continuing
-from seamark.integrations._trainer_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
-from seamark.integrations._trainer_checkpoints.framework_checkpoints import (
+from seamark._auto.trainers.adapter import TrainerAdapter
+from seamark._auto.trainers.own_checkpoints.directories import directory_of, next_training, tell_of_continuing
+from seamark._auto.trainers.own_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark._auto.trainers.own_checkpoints.framework_checkpoints import (
     is_torn,
     newest_of_trainer,
     remove_torn_random_state,
 )
-from seamark.integrations._transformers.loop import AutoResume as AutoResume
-from seamark.integrations._transformers.loop import TrainerLoop, load_weights, why_not
+from seamark._auto.trainers.transformers import AutoResume as AutoResume
+from seamark._auto.trainers.transformers import TrainerLoop, load_weights, why_not
+from seamark._checks.callbacks import name_unsaved
+from seamark._engine.training_run import TrainingRun
+from seamark._worker.connection.notices import tell_user
+from seamark.inprocess.call_wrapper import CallWrapper
 
 ENDED = "ended.txt"
 """The file that names the final step's checkpoint, until the next job starts.

@@ -20,7 +20,7 @@ from seamark._state.transfer import Receiver, send_state
 from seamark._torch.ddp import wrappers_of
 from seamark._torch.group import gather
 from seamark._torch.tensors import is_sharded, local, tree_leaves
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 TOLERANCE = 1e-4
 """Allowed difference between replicas, relative to a parameter's norm.

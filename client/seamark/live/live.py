@@ -22,8 +22,8 @@ from seamark._state.own_state import Moment
 from seamark._torch import gpu, nccl
 from seamark._torch.ddp import before_each_new_ddp
 from seamark._torch.group import connect_ahead, total
-from seamark._worker.call import Call
-from seamark._worker.notices import tell_user
+from seamark._worker.calls.call import Call
+from seamark._worker.connection.notices import tell_user
 from seamark._worker.user_stops import ask_for_sigterm
 from seamark.live import equal_ranks
 from seamark.live.agreement import InMemory

@@ -29,9 +29,9 @@ from seamark._state.transfer import Receiver, send_state
 from seamark._torch import gpu, nccl
 from seamark._torch.group import foreground_groups, gather
 from seamark._torch.tensors import local
-from seamark._worker import frameworks
-from seamark._worker.call import Call
-from seamark._worker.notices import report_found, tell_user
+from seamark._worker.calls import frameworks
+from seamark._worker.calls.call import Call
+from seamark._worker.connection.notices import report_found, tell_user
 from seamark.live.agreement import Agreement, InMemory, Introduction, agree
 from seamark.live.building import build_to_load
 from seamark.live.equal_ranks import Difference, compare_names

@@ -20,7 +20,7 @@ from seamark._state.random_numbers import (
 )
 from seamark._state.stateful import Value
 from seamark._torch.group import gather
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 
 class Seeding:

@@ -25,8 +25,8 @@ from seamark._base import environment as names
 from seamark._base import marks
 from seamark._base.own_descriptor import keep_in_this_process
 from seamark._base.system_calls import memfd_create, pidfd_open, pidfd_wait
-from seamark._worker import progress
-from seamark._worker.host_memory import MEMFD_NAME
+from seamark._worker.activity import progress
+from seamark._worker.host.host_memory import MEMFD_NAME
 from seamark.monitor.backoff import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.launch import LaunchedRank
 from seamark.monitor.own_code import OwnCode
@@ -109,7 +109,7 @@ class Monitor:
         self._wakeup_fd = -1
         self._woken, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._memory: int | None = None
-        """The file in which each child leaves its state for the next one (``seamark._worker.host_memory``)."""
+        """The file in which each child leaves its state for the next one (``seamark._worker.host.host_memory``)."""
         try:
             self._memory = memfd_create(MEMFD_NAME)
         except OSError as error:

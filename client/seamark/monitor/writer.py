@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 
 from seamark._base import environment as names
-from seamark._worker.host_memory import SAVE_ORDER, HostMemory
+from seamark._worker.host.host_memory import SAVE_ORDER, HostMemory
 
 
 class RankWriter:

@@ -14,9 +14,9 @@ from typing import Any
 import zmq
 
 from seamark._base.environment import WorkerEnvironment
-from seamark._worker.agent_client import AgentClient
-from seamark._worker.canaries import worker_page
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.activity.progress import ProgressPage
+from seamark._worker.connection.agent_client import AgentClient
 from seamark.protocol.messages import WorkerHello
 
 HELLO_TIMEOUT = 5.0

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from seamark._base.urls import refuse_url
-from seamark._worker import fence
+from seamark._worker.stops import fence
 from seamark.sharded import opening
 from seamark.sharded.inputs import Inputs
 from seamark.sharded.leases import Shards

@@ -13,9 +13,9 @@ import weakref
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.proc import stat_fields
 from seamark._base.system_calls import sealed_memfd
-from seamark._worker.canaries import worker_page
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.activity.progress import InHand, ProgressPage
 from seamark._worker.hangs.stacks import offer_stacks
-from seamark._worker.progress import InHand, ProgressPage
 
 MAX_LOADERS = 100
 _WORDS = 5

@@ -12,8 +12,8 @@ from typing import Any, Literal, Self
 from msgspec.structs import replace
 
 from seamark._base.environment import WorkerEnvironment
-from seamark._worker.notices import tell_user
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
+from seamark._worker.connection.notices import tell_user
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import (
     CompletedShard,

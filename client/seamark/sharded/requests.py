@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from seamark._base.environment import WorkerEnvironment
-from seamark._worker.agent_client import AgentClient
+from seamark._worker.connection.agent_client import AgentClient
 from seamark.protocol.messages import (
     LeaseShard,
     Message,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened_front
-from seamark._worker import fence
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
+from seamark._worker.stops import fence
 from seamark.failures.exceptions import kind_of
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import CheckpointShard, Dataset, FailShard, Message, ReleaseShard, ShardLease

@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, NamedTuple
 
-from seamark._worker import fence
+from seamark._worker.stops import fence
 
 KEY = "seamark_state_dict"
 MAX_BYTES = 65_536

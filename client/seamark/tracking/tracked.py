@@ -27,10 +27,10 @@ from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import name_repeated_effects
 from seamark._engine import save_schedule
+from seamark._engine.duties import Unsavable
+from seamark._engine.lifecycle import Lifecycle, LoopRecord
+from seamark._engine.pending_state import PendingState
 from seamark._engine.training_run import TrainingRun, explained
-from seamark._resume.duties import Unsavable
-from seamark._resume.lifecycle import Lifecycle, LoopRecord
-from seamark._resume.pending_state import PendingState
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, LoopPosition
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -38,10 +38,10 @@ from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import own_rank
-from seamark._worker.notices import tell_user
-from seamark._worker.running_calls import current_call
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.calls.running_calls import current_call
+from seamark._worker.connection.notices import tell_user
 from seamark._worker.state_settings import Overhead, StateSettings
-from seamark._worker.steps import STEPS
 
 T = TypeVar("T")
 Site = tuple[str, int]

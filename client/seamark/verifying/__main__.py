@@ -11,11 +11,12 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
+from seamark._auto.adapters.attaching import is_on
+from seamark._auto.install.script import begin_script
+from seamark._auto.loops.importing import with_hooks
 from seamark._base import main_script
 from seamark._base.environment import STARTUP_DIRECTORY, VERIFY_RUN
 from seamark._base.user_code import SEAMARK
-from seamark.integrations import auto_resume
-from seamark.integrations.own_loops import hooks
 from seamark.verifying.guard import FileGuard
 from seamark.verifying.installing import install
 from seamark.verifying.records import RunFiles
@@ -31,9 +32,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
         os.execvpe(script, [script, *arguments], os.environ | variables)
     at_end = install(files)
     sys.argv = [script, *arguments]
-    if auto_resume.is_on():
+    if is_on():
         # Otherwise the state directory would be named after this module's arguments, which differ between runs.
-        hooks.begin_script(sys.argv)
+        begin_script(sys.argv)
     # The script stays ``__main__`` after it ends, as in plain Python: pickles may refer to its classes.
     module = sys.modules["__main__"] = ModuleType("__main__")
     try:
@@ -42,7 +43,7 @@ def main(directory: str, script: str, *arguments: str) -> None:
         else:
             if not sys.flags.safe_path:
                 del sys.path[0]  # ``-m`` has put the working directory there.
-            path, rewrite = Path(script).absolute(), hooks.with_hooks if auto_resume.is_on() else None
+            path, rewrite = Path(script).absolute(), with_hooks if is_on() else None
             exec(main_script.load(str(path), path.read_bytes(), rewrite), vars(module))
     except SystemExit as end:
         if end.code:

@@ -25,7 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.patching import after_call, before_call, patch
 from seamark._torch.hooks import never_compiled
-from seamark._worker.call import Call
+from seamark._worker.calls.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
 from seamark.verifying.guard import FileGuard
@@ -87,7 +87,7 @@ class Probe:
 
     def watch_deepspeed(self) -> None:
         """Counts each update of a DeepSpeed engine as one step. Call it when DeepSpeed is imported."""
-        from seamark.integrations._deepspeed.deepspeed_engine import around_updates
+        from seamark._auto.deepspeed.engine import around_updates
 
         around_updates(self._before_step, self._after_step)
 

@@ -39,7 +39,7 @@ from msgspec import Struct
 
 from seamark._base.environment import SECURITY_KEYS
 from seamark._base.system_calls import pidfd_send_signal
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
 from seamark.monitor.launch import ANOTHER_PORT
 from seamark.protocol.keys import Key, KeysError, client_key
 from seamark.protocol.messages import StoreAddress

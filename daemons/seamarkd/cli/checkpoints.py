@@ -21,11 +21,11 @@ from rich.filesize import decimal
 from rich.table import Table
 from rich.text import Text
 
+from seamark._auto.record import directory, finished
+from seamark._auto.record.events import TrainingStarted, only, read_events
 from seamark._base import urls
 from seamark._base.shortening import listed
 from seamark.checkpointing.marks import CheckpointError
-from seamark.integrations.runs import directory, finished
-from seamark.integrations.runs.record import TrainingStarted, only, read_events
 from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
 from seamarkd.common.counts import counted

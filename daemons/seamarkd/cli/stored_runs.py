@@ -8,17 +8,17 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from seamark._auto.record import finished
+from seamark._auto.record.events import Event, read_events
+from seamark._auto.record.parent import Parent, dead_ends_in
+from seamark._auto.sync import lists
+from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
+from seamark._auto.sync.unpacking import Unpacker
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import any_store
 from seamark.checkpointing.marks import CheckpointError
-from seamark.integrations.runs import finished
-from seamark.integrations.runs.parent import Parent, dead_ends_in
-from seamark.integrations.runs.record import Event, read_events
-from seamark.integrations.runs.travel import lists
-from seamark.integrations.runs.travel.lists import OutputEntry, OutputList, Shelf
-from seamark.integrations.runs.travel.unpacking import Unpacker
 
 RUN = re.compile(r"_seamark(-[-0-9a-f]+)?(\.\d+)?")
 PROBLEMS = {

@@ -48,7 +48,7 @@ def test_ranks_that_do_not_train_alike_go_on_without_snapshots(tmp_path: Path, k
 
 
 LONG_NOTE = """
-from seamark._worker.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_user
 import logging
 logging.basicConfig()
 names = tuple(f"name{number}" for number in range(12))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.integrations.own_loops import packages
+from seamark._auto.loops import packages
 from support.trials import ABORTED, KILLED, notes, read
 
 SET_UP = """\

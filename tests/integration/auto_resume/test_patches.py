@@ -50,7 +50,7 @@ def run_as_job(home: Path, script: Path, *arguments: str) -> str:
 def reports(tmp_path_factory):
     """The reports of plain Python and of a job that has resumed, and so has all of its patches."""
     # The last step may have been a measured one.
-    rows = (row for row in TEMPORARY if row.when is When.WORKER or row.module == "_worker/compute_time.py")
+    rows = (row for row in TEMPORARY if row.when is When.WORKER or row.module == "_worker/activity/compute_time.py")
     found, others = [], ["sys.excepthook", *installed_names(rows)]
     for run in (run_plainly, run_as_job):
         home = tmp_path_factory.mktemp("patches")

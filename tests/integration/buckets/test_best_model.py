@@ -8,7 +8,8 @@ import subprocess
 import pytest
 
 from recipes.trees import tree_of
-from seamark.integrations.runs.travel.lists import DATA, OUTPUTS
+from seamark._auto.record.names import OUTPUTS
+from seamark._auto.sync.lists import DATA
 from support.checkout import PROGRAMS
 from support.machines import can_have_machines
 from support.requirements import require

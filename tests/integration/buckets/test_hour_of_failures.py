@@ -28,10 +28,10 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from recipes.trees import tree_of
+from seamark._auto.sync.lists import Shelf, list_for
+from seamark._auto.sync.sending import newest_moment
 from seamark._objects.chunks import DamagedObject
 from seamark._storage.catalog import trainings_in
-from seamark.integrations.runs.travel.lists import Shelf, list_for
-from seamark.integrations.runs.travel.sending import newest_moment
 from support.checkout import PROGRAMS
 from support.machines import can_have_machines
 from support.proofs import SEED, size

@@ -8,8 +8,8 @@ import sys
 import pytest
 import torch
 
+from seamark._auto.record import directory, finished
 from seamark._objects.bucket import Bucket
-from seamark.integrations.runs import directory, finished
 from seamarkd.cli.stored_runs import runs_in
 from support.checkout import PROGRAMS
 from support.spot_machines import Machine, saved_steps

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 import seamark
-from seamark._worker import preemption
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.stops import preemption
 from seamark.integrations.lightning import fit
 from support.one_rank import Unsaved
 from support.proofs import size

@@ -16,7 +16,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, Dataset
 
 import seamark
-from seamark._worker import preemption
+from seamark._worker.stops import preemption
 from seamark.integrations.lightning import fit
 
 pytestmark = pytest.mark.inprocess

@@ -14,7 +14,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from transformers.trainer_utils import get_last_checkpoint
 
 import seamark
-from seamark._worker import preemption
+from seamark._worker.stops import preemption
 from seamark.integrations.transformers import train
 
 pytestmark = pytest.mark.inprocess

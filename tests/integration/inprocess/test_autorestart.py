@@ -299,7 +299,7 @@ def test_the_end_of_a_child(tmp_path: Path, text: str, code: int, lives: int) ->
 
 
 KEEPS_NOTES = """
-from seamark._worker.host_memory import host_memory
+from seamark._worker.host.host_memory import host_memory
 area = host_memory().area("lives")
 area.write_header(area.read_header() + RANK.encode())
 if LIFE < 3:

@@ -28,7 +28,7 @@ def notes(terminal: str) -> list[str]:
 def test_each_note_is_printed_once_and_in_order_also_from_a_replacement_and_at_the_end(tmp_path: Path) -> None:
     source = """
 import os, pathlib, signal
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 killed = pathlib.Path(__file__).with_name("killed")
 for number in range(20):
@@ -54,7 +54,7 @@ os._exit(0)
     ],
 )
 def test_without_daemons_a_note_is_on_stderr_once_however_the_script_logs(setting: str) -> None:
-    source = f"import logging, os\nfrom seamark._worker.notices import tell_user\n{setting}\n"
+    source = f"import logging, os\nfrom seamark._worker.connection.notices import tell_user\n{setting}\n"
     source += "tell_user('look'); tell_user('look')"
     done = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, check=True)
     assert done.stderr.count("look") == 1

@@ -11,7 +11,7 @@ import sys
 import small_training
 import torch
 
-from seamark._resume import pending_state
+from seamark._engine import pending_state
 from seamark._state.loaders.batches import Epoch
 from seamark._state.training_state import TrainingState
 from seamark._state.variables.reader import VariableReader

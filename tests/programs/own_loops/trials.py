@@ -24,7 +24,7 @@ from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._engine import pacing
 from seamark._storage.last_save import save_all
-from seamark._worker.host_memory import MEMFD_NAME, host_memory
+from seamark._worker.host.host_memory import MEMFD_NAME, host_memory
 
 
 def count_moments(kill_at):

@@ -8,7 +8,7 @@ import signal
 import msgspec
 import pytest
 
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
     Acknowledged,

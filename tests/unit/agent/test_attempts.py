@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
 from seamarkd.agent.rules.hang import AttemptWatch
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark._worker.progress import OpenSection, Phase, Timeouts
+from seamark._worker.activity.progress import OpenSection, Phase, Timeouts
 from seamarkd.agent.rules.hang import WINDOW, HangWatch, Observed, Reading, Verdict, of_all_ranks
 
 LIMITS = Timeouts(soft=2.0, hard=3.0, grace=5.0)

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from seamark._worker.activity.progress import PROGRESS_FD, ProgressPage, create
 from seamark._worker.hangs.stacks import STACKS_SIGNAL
-from seamark._worker.progress import PROGRESS_FD, ProgressPage, create
 from seamarkd.agent.actions.hang_stacks import Way, describe
 
 PTRACE_ATTACH, PTRACE_DETACH = 16, 17
@@ -21,7 +21,7 @@ ANY_CHILD_THREAD = 0x40000000
 WORKER = """
 import faulthandler, os, re, signal, sys, threading, time
 from seamark._worker.hangs.stacks import STACKS_SIGNAL, StacksOnSignal
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
 
 def heard(*_):
     os.write(1, b"heard\\n")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark._worker.progress import Identity, ProgressPage, create
+from seamark._worker.activity.progress import Identity, ProgressPage, create
 from seamarkd.agent.host.leftovers import LivingKeeper, LivingWorker, group_by_worker, keeper_of
 from seamarkd.agent.host.processes import end_processes
 from seamarkd.agent.keeper.base.processes import start_time

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from seamark._worker.progress import ProgressPage, Timeouts
+from seamark._worker.activity.progress import ProgressPage, Timeouts
 from seamarkd.agent.actions.effort import Effort, Use, works
 from seamarkd.agent.rules.hang import Clocks, judge
 from seamarkd.lighthouse.hang import all_idle

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._worker.progress import Activity, OpenSection, Phase, Timeouts
+from seamark._worker.activity.progress import Activity, OpenSection, Phase, Timeouts
 from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED
 from seamarkd.agent.actions.effort import Use, computes
 from seamarkd.agent.rules.hang import HangWatch, Reading

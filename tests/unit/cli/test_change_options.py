@@ -3,8 +3,8 @@
 import click
 import pytest
 
+from seamark._auto.record.names import identity_of
 from seamark._base.environment import AUTO_RESUME, RESUME_STEP, SKIP_STEPS
-from seamark.integrations.runs.names import identity_of
 from seamarkd.cli.run.changes import change_variables
 
 

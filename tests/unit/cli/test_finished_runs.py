@@ -7,8 +7,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from seamark.integrations.runs import directory, finished, names
-from seamark.integrations.runs.travel.lists import ListName, OutputEntry, OutputList, Shelf, digest_of
+from seamark._auto.record import directory, finished, names
+from seamark._auto.sync.lists import ListName, OutputEntry, OutputList, Shelf, digest_of
 from seamarkd.cli.checkpoints import checkpoints
 from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
 from seamarkd.remote.errors import CommandError

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from seamark import inprocess
-from seamark._worker.calculated_timeouts import FIRST, NEXT, largest
-from seamark._worker.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.activity.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.hangs.calculated_timeouts import FIRST, NEXT, largest
 from seamark.fault_tolerance import RankMonitorClient, RankMonitorClientError
 from seamarkd.agent.rules.hang import HangWatch, Reading
 

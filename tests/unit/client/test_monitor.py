@@ -14,7 +14,7 @@ from collections.abc import Mapping
 import pytest
 
 from seamark._base.system_calls import pidfd_open
-from seamark._worker import progress
+from seamark._worker.activity import progress
 from seamark.autorestart import Lives, fork_and_monitor
 from seamark.monitor.backoff import MAX_SHORT_LIVES, SHORT_LIFE
 from seamark.monitor.launch import LaunchedRank, MonitorError

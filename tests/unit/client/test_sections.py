@@ -13,9 +13,9 @@ import pytest
 
 import seamark
 from seamark import sections
-from seamark._worker import progress
+from seamark._worker.activity import progress
+from seamark._worker.activity.progress import MAX_SECTIONS, PROGRESS_FD, Phase, ProgressPage, Timeouts
 from seamark._worker.hangs.signs_of_life import Signs, interval
-from seamark._worker.progress import MAX_SECTIONS, PROGRESS_FD, Phase, ProgressPage, Timeouts
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from seamark._worker.timeouts import MORE_TIME
+from seamark._worker.hangs.timeouts import MORE_TIME
 from seamark.failures.repeats import after, may_pass
 from seamark.protocol.messages import (
     RANKS,

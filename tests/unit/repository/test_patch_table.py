@@ -54,7 +54,7 @@ def test_each_patch_in_the_source_has_a_row() -> None:
 
 def test_each_row_names_a_file_that_mentions_its_targets() -> None:
     # These get the names from other files, or by a pattern.
-    exempt = ("integrations/runs/file_hooks.py", "integrations/_torchtitan/loop.py", "_worker/compute_time.py")
+    exempt = ("_auto/hooks/file_hooks.py", "_auto/trainers/torchtitan/loop.py", "_worker/activity/compute_time.py")
     stale = [
         (row.module, name)
         for row in ROWS
@@ -80,5 +80,5 @@ def test_the_manual_has_the_current_table() -> None:
     ],
 )
 def test_patches_are_found_in_the_source(call: str, names: list[str]) -> None:
-    imports = "from seamark._base.patching import patch, replaced\nfrom seamark._worker.call import Call\n"
+    imports = "from seamark._base.patching import patch, replaced\nfrom seamark._worker.calls.call import Call\n"
     assert list(patched_names(imports + call)) == names

@@ -129,13 +129,29 @@ def test_each_client_module_that_0_2_0_imports_late_is_at_its_place() -> None:
     assert [path for path in sorted(paths) if not (ROOT / "client" / path).exists()] == []
 
 
+AS_FORK_SERVER = """
+import importlib, sys
+assert importlib.import_module("seamark.integrations.auto_resume").install
+hooks = sys.modules["seamark.integrations.own_loops.hooks"]
+assert hooks.running_script and hooks.with_hooks
+assert importlib.import_module("seamark._worker.outage_report").report_if_outage
+assert importlib.import_module("seamark._worker.user_stops").note_debugger_quit
+assert "torch" not in sys.modules
+"""
+
+
+def test_the_fork_servers_of_all_releases_find_what_they_call_by_name() -> None:
+    """A job's interpreter may have another release than the daemons."""
+    subprocess.run([sys.executable, "-c", AS_FORK_SERVER], check=True)
+
+
 AFTER_UPGRADE = """
 import sys, seamark.inprocess.wrapper, seamark.live.live
 for name, package in list(sys.modules.items()):
     if name.partition(".")[0] == "seamark" and hasattr(package, "__path__"):
         package.__path__[:] = [f"{sys.argv[1]}/{name.replace('.', '/')}"]
 import seamark.sharded.collecting, seamark.manager, seamark.listener, seamark.fault_tolerance
-assert seamark._worker.interrupt.RestartInterrupt is seamark.inprocess.exceptions.RestartInterrupt
+assert seamark._worker.stops.interrupt.RestartInterrupt is seamark.inprocess.exceptions.RestartInterrupt
 assert seamark.fault_tolerance.worker_page is seamark.canaries.worker_page
 from seamark.protocol.legacy import worker_report
 assert worker_report('job', 'member', 'incarnation', notice='a text').job == 'job'

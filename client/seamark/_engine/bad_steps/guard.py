@@ -42,8 +42,8 @@ from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import gather, own_rank
 from seamark._torch.tensors import is_sharded, local
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import blame_host, tell_user
+from seamark._worker.connection.notices import blame_host, tell_user
+from seamark._worker.host.host_memory import HostMemory
 
 HISTORY = "bad steps "
 EXEMPT = "never finite "

@@ -24,10 +24,10 @@ from seamark._storage.memory.retention import Vote
 from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
 from seamark._torch.background import Background
 from seamark._torch.group import gather, own_rank, world_size
-from seamark._worker.hook_errors import contained
-from seamark._worker.notices import abort_job, report_losses, report_verdict
-from seamark._worker.steps import STEPS
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.connection.notices import abort_job, report_losses, report_verdict
+from seamark._worker.errors.hook_errors import contained
+from seamark._worker.errors.suspects import SUSPECTS
 from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 
 FOLLOWED_STEPS = 16

@@ -13,7 +13,7 @@ from statistics import median
 from typing import NamedTuple
 
 from seamark._storage.traces import StepRecord
-from seamark._worker.notices import some
+from seamark._worker.connection.notices import some
 from seamark.protocol.messages import CLOSE, DIFFERS, IDENTICAL, NOT_CHECKED, ResumeVerdict, StepLoss
 
 JUMP, TINY = 0.05, 0.002

@@ -12,8 +12,8 @@ import threading
 import time
 
 from seamark._torch.group import gather
-from seamark._worker.preemption import EXIT_CODE
-from seamark._worker.steps import STEPS
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.stops.preemption import EXIT_CODE
 
 USUAL_STEPS, SHORTEST = 2, 1.0
 """A probe may take as long as this many usual steps, and at least this many seconds."""

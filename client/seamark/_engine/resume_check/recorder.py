@@ -20,9 +20,9 @@ from seamark._torch import gpu
 from seamark._torch.hooks import BackwardHook
 from seamark._torch.modules import loss_scale
 from seamark._torch.tensors import has_memory, local
-from seamark._worker.hook_errors import contained
-from seamark._worker.steps import timed
-from seamark._worker.updates import UPDATES
+from seamark._worker.activity.steps import timed
+from seamark._worker.activity.updates import UPDATES
+from seamark._worker.errors.hook_errors import contained
 
 MOST_LOSSES, MOST_RATES = 4, 8
 """The number of backward passes and of distinct learning rates that are recorded in a step."""

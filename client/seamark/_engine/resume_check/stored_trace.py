@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from seamark._storage import traces
 from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, StepRecord
 from seamark._torch.group import gather, own_rank, world_size
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.errors.suspects import SUSPECTS
+from seamark._worker.host.host_memory import HostMemory
 
 KEPT_CHECKPOINTS = 3
 WRITTEN_AFTER = (1, 4, 16)

@@ -33,8 +33,8 @@ from seamark._state.random_numbers import (
 )
 from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
-from seamark._worker.notices import tell_user
-from seamark._worker.steps import STEPS
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.connection.notices import tell_user
 
 Batch = TypeVar("Batch")
 

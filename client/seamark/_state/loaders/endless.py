@@ -22,7 +22,7 @@ from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
 from seamark._state.loaders.workers import Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._torch import data_loader
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.errors.suspects import SUSPECTS
 
 _passes: weakref.WeakSet[EndlessPass] = weakref.WeakSet()
 

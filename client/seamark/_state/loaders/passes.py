@@ -29,7 +29,7 @@ from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
-from seamark._worker.steps import STEPS
+from seamark._worker.activity.steps import STEPS
 
 T = TypeVar("T")
 

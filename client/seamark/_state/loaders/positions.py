@@ -22,8 +22,8 @@ from seamark._state.loaders.process_loaders import expect_workers, running_worke
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, host_group, on_all_ranks
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import HostMemory
 
 log = logging.getLogger("seamark.live")
 

@@ -23,7 +23,7 @@ from seamark._state.loaders.workers import States, Workers
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 
 class SavedWorkers(NamedTuple):

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from seamark._base.environment import INCARNATION
 from seamark._torch.group import own_rank
-from seamark._worker.canaries import worker_page
-from seamark._worker.notices import print_line, tell_user
+from seamark._worker.activity.canaries import worker_page
+from seamark._worker.connection.notices import print_line, tell_user
 
 LONG_REPLAY = 30.0
 """The estimated replay time, in seconds, above which the user is warned in advance about the cost of a fault."""

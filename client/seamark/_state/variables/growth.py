@@ -21,7 +21,7 @@ import torch
 
 from seamark._base.environment import LEAVE_OUT
 from seamark._base.free_memory import free_bytes
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 LEAST_BYTES = 32 << 20
 """The size below which no variable is named."""

@@ -12,7 +12,7 @@ from seamark._state.variables.baseline import Baseline, Path, shown
 from seamark._state.variables.kinds import SEQUENCE
 from seamark._state.variables.nodes import reachable
 from seamark._torch.group import own_rank
-from seamark._worker.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_user
 
 REASON = f"left out by {LEAVE_OUT}"
 

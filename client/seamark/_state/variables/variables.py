@@ -27,8 +27,8 @@ from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.tensors import has_memory, is_sharded, local
-from seamark._worker.notices import some, tell_user
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 
 GATHERED_BYTES = 16 << 20
 """The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""

@@ -19,7 +19,7 @@ from seamark._objects.mount import Mount
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk import snapshot_files
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.places import place_for_saving

@@ -32,12 +32,12 @@ from seamark._storage.save_order import PROMISED, SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, on_all_ranks, own_rank
-from seamark._worker import fence
-from seamark._worker.call import Call
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import report_found, report_save, tell_user
-from seamark._worker.preemption import has_sigterm
+from seamark._worker.calls.call import Call
+from seamark._worker.connection.notices import report_found, report_save, tell_user
+from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.state_settings import StateSettings
+from seamark._worker.stops import fence
+from seamark._worker.stops.preemption import has_sigterm
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.saving import SaveGuard, writing
 

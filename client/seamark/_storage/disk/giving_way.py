@@ -15,7 +15,7 @@ from seamark._storage.disk.reader import newest_step
 from seamark._storage.disk.room import DiskSpace, Removal, has_plenty, plan_checkpoint, removal_for_script
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._torch.tensors import tensors_by_path
-from seamark._worker.notices import report_found, tell_user
+from seamark._worker.connection.notices import report_found, tell_user
 from seamark.checkpointing.marks import CheckpointError
 
 SHORT_OF_ROOM: set[str] = set()

@@ -27,7 +27,7 @@ from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
 from seamark._storage.memory.description import Description, decode
 from seamark._torch.group import own_rank
-from seamark._worker.notices import abort_job, print_line, tell_user
+from seamark._worker.connection.notices import abort_job, print_line, tell_user
 from seamark.checkpointing.job_lock import WrongDirectory
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.saving import SaveGuard, note_saved, writing

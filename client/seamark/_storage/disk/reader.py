@@ -18,7 +18,7 @@ from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import is_complete
 from seamark._storage.memory.index import HasSnapshot, SnapshotFinder, own_host
 from seamark._torch.group import gather, own_rank
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark.live")

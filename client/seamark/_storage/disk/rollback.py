@@ -17,7 +17,7 @@ from seamark._storage.disk.reader import StateReader
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Template
 from seamark._torch.group import gather, own_rank
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 
 def roll_back(directory: StateDirectory, reader: StateReader, template: Template, step: int) -> Found | None:

@@ -36,7 +36,7 @@ from seamark._state.schema import Content
 from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.slots import SnapshotSlot
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 MOST_PIECES = 160
 """The maximum number of chunks in which a GPU copies a state.

@@ -28,9 +28,9 @@ from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kep
 from seamark._storage.memory.sharing import RankHost
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.group import gather, own_rank
-from seamark._worker.fence import InvalidStateError
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import HostMemory
+from seamark._worker.stops.fence import InvalidStateError
 
 log = logging.getLogger("seamark.snapshots")
 

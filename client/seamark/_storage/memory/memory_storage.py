@@ -41,10 +41,10 @@ from seamark._storage.save_order import SaveNotes
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, group_for, own_rank, totals, world_size
-from seamark._worker.call import Call
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import tell_user
-from seamark._worker.progress import KeptSnapshots
+from seamark._worker.activity.progress import KeptSnapshots
+from seamark._worker.calls.call import Call
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import HostMemory
 
 log = logging.getLogger("seamark.snapshots")
 

@@ -24,8 +24,8 @@ from seamark._storage.memory.description import PREFIX, Description, decode
 from seamark._storage.memory.retention import Version
 from seamark._torch.background import Background
 from seamark._torch.gpu import allow_calls_during_capture
-from seamark._worker.host_memory import Area, HostMemory
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import Area, HostMemory
 
 SPARE = 1 / 64
 """The fraction of extra capacity in a staging buffer, for state such as a history that grows at every step."""

@@ -20,7 +20,7 @@ _BASE = re.compile(
 )
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
-_WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/|/seamark/_worker/compute_time\.py$")
+_WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/|/seamark/_worker/activity/compute_time\.py$")
 _BACKWARD, _BACKGROUND = "/torch/autograd/", "/seamark/_torch/background.py"
 _NATIVE_WAIT = re.compile(r"(?<!\bos)\.wait\(\)")
 """Matches a line that waits for an asynchronous collective. ``Work.wait`` has no frame, unlike ``Event.wait``."""

@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from types import CodeType
 
 from seamark._torch import gpu
+from seamark._worker.activity.progress import ProgressPage
 from seamark._worker.hangs.endless_loops import gets_nowhere
 from seamark._worker.hangs.frames import Places, main_frame, places_in_backward
 from seamark._worker.hangs.thread_times import name_gloo_threads
-from seamark._worker.progress import ProgressPage
 
 _COUNT_ONE = ctypes.cast(ctypes.CDLL(None).sem_post, ctypes.c_void_p).value
 _call_soon = ctypes.pythonapi.Py_AddPendingCall

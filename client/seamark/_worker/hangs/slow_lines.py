@@ -11,13 +11,13 @@ import json
 import os
 from contextlib import suppress
 
+from seamark._worker.activity.progress import Phase, ProgressPage
+from seamark._worker.connection.notices import tell_user
 from seamark._worker.hangs.callstack import own_line
 from seamark._worker.hangs.stacks import main_calls
-from seamark._worker.host_memory import Area
-from seamark._worker.launched import rank_memory
-from seamark._worker.notices import tell_user
-from seamark._worker.progress import Phase, ProgressPage
-from seamark._worker.timeouts import MORE_TIME
+from seamark._worker.hangs.timeouts import MORE_TIME
+from seamark._worker.host.host_memory import Area
+from seamark._worker.host.launched import rank_memory
 
 HANGS = 2
 """The number of hangs after which a line's timeout is extended. If it hangs again, the normal timeout returns."""

@@ -14,11 +14,11 @@ from seamark._base.proc import stat_fields
 from seamark._torch import gpu
 from seamark._torch.distributed import collectives_issued, given_group_timeout
 from seamark._torch.work_counts import ForwardProbe, batches_taken
+from seamark._worker.activity.progress import Activity, ProgressPage, Timeouts
 from seamark._worker.hangs.callstack import StackFrame, in_debugger, in_users_code, waits_for_ranks
 from seamark._worker.hangs.stacks import helper_calls, main_calls
 from seamark._worker.hangs.stall_timeouts import PAUSES, StallSettings, stall_timeouts
 from seamark._worker.hangs.thread_times import name_gloo_threads
-from seamark._worker.progress import Activity, ProgressPage, Timeouts
 
 OBSERVED_AFTER, PROBED_AFTER = 1 / 30, 1 / 4
 """The fractions of the shortest timeout after which a stall is observed, and after which forward passes are, too."""

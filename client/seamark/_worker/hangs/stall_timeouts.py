@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from seamark._base.environment import DEADLOCK_TIMEOUT, IDLE_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT, timeout_setting
-from seamark._worker.progress import Timeouts
-from seamark._worker.timeouts import GRACE, HARD, IDLE, STEP
+from seamark._worker.activity.progress import Timeouts
+from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP
 
 DEADLOCK, WAIT = 60.0, 600.0
 """The shortest default timeouts in seconds: for ranks that all wait in collectives, and for a rank that is idle."""

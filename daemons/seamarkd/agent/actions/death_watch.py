@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from seamark._base.system_calls import pidfd_open
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
 from seamarkd.agent.keeper.base import processes
 
 log = logging.getLogger(__name__)

@@ -17,8 +17,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from seamark._base import marks
+from seamark._worker.activity.progress import ProgressPage
 from seamark._worker.hangs.thread_times import TICK, autograd_threads, spent, thread_times
-from seamark._worker.progress import ProgressPage
 from seamarkd.agent.keeper.base.processes import stat_fields
 
 # Usage of a resource counts as work if it reaches both a rate per second and a minimum amount.

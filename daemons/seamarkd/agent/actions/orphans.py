@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from seamark._base.marks import mark_on, marked
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
-from seamark._worker.progress import MEMFD_NAME, create
+from seamark._worker.activity.progress import MEMFD_NAME, create
 from seamarkd.agent.actions.keeper_answers import ProcessHandle, ProcessInfo
 from seamarkd.agent.host.processes import exit_status, lives
 from seamarkd.agent.keeper.base.processes import kill

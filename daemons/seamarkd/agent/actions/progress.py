@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from seamark._base.environment import AUTO_RESUME, COMMAND
 from seamark._base.passwords import without_passwords
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
 from seamark.protocol.legacy import worker_report
 from seamark.protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder

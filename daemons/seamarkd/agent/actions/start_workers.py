@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from seamark._base import environment as names
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
 from seamark.protocol.interfaces import interface_towards, is_literal, is_loopback, torch_sockets
 from seamark.protocol.messages import JobSpec, KeepWarm, Roster, Slot, StoreAddress
 from seamark.store.state_dict import ENVIRONMENT as SHARED_STATE

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from seamark._worker.progress import Activity, Phase, ProgressPage, Timeouts
+from seamark._worker.activity.progress import Activity, Phase, ProgressPage, Timeouts
 from seamark.protocol.messages import IN_DEBUGGER, STOPPED, Stall
 from seamarkd.agent.actions.death_watch import DeathWatch, How
 from seamarkd.agent.actions.effort import Computing, Effort

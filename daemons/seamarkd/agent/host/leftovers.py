@@ -23,7 +23,7 @@ import psutil
 from msgspec import Struct
 
 from seamark._base import marks
-from seamark._worker.progress import MEMFD_NAME, Identity, ProgressPage
+from seamark._worker.activity.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import processes
 from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields

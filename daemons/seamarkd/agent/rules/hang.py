@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from seamark._base import environment
-from seamark._worker.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
+from seamark._worker.activity.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
 from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.detectors import NO_RANK_WORKS

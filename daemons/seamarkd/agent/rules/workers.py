@@ -12,7 +12,7 @@ import signal
 from msgspec.structs import replace
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
-from seamark._worker.progress import InHand
+from seamark._worker.activity.progress import InHand
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
     AbortJob,

@@ -8,9 +8,9 @@ import threading
 import time
 from collections.abc import Callable
 
+from seamark._auto.record import names
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
 from seamark._base.urls import is_url
-from seamark.integrations.runs import names
 from seamark.protocol.messages import FollowJob, Incidents, IncidentsRequest, JobSpec, JobStatus, Report, ReportRequest
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob

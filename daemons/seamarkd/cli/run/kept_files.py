@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from seamark._auto.record import directory, finished, names
 from seamark._base import urls
 from seamark._base.environment import (
     AUTO_RESUME,
@@ -24,7 +25,6 @@ from seamark._base.environment import (
     switch_in,
 )
 from seamark._objects import credentials, outages
-from seamark.integrations.runs import directory, finished, names
 from seamarkd.cli import job_history
 from seamarkd.exit_codes import ABORTED, UNREACHABLE
 from seamarkd.remote.errors import CommandError

@@ -6,7 +6,7 @@ import re
 
 from seamark._base.shortening import without_full_stop
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
-from seamark._worker.timeouts import MORE_TIME
+from seamark._worker.hangs.timeouts import MORE_TIME
 from seamark.failures.repeats import is_own
 from seamark.protocol.messages import Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job

@@ -1,4 +1,4 @@
-"""The bounded list of notes that a job shows to the user (see ``seamark._worker.notices``)."""
+"""The bounded list of notes that a job shows to the user (see ``seamark._worker.connection.notices``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracks which steps of a job are saved, which are not, and why, from the ranks' reports (``_worker/notices.py``)."""
+"""Tracks which steps of a job are saved, which are not, and why, from the ranks' notices."""
 
 from __future__ import annotations
 

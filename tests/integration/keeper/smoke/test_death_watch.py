@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from seamark._base.system_calls import pidfd_send_signal
-from seamark._worker.canaries import Canaries
-from seamark._worker.progress import ProgressPage, create, incarnation_hash
+from seamark._worker.activity.canaries import Canaries
+from seamark._worker.activity.progress import ProgressPage, create, incarnation_hash
 from seamarkd.agent.actions import death_watch as watch
 from seamarkd.agent.actions.death_watch import DeathWatch
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
@@ -31,8 +31,8 @@ pytestmark = pytest.mark.integration
 
 WATCHED = """
     import mmap, os, signal, sys
-    from seamark._worker.canaries import Canaries
-    from seamark._worker.progress import ProgressPage
+    from seamark._worker.activity.canaries import Canaries
+    from seamark._worker.activity.progress import ProgressPage
     page = ProgressPage.from_env("incarnation")
     canaries = Canaries(page)
     # In small pages, which take longest to free.
@@ -208,7 +208,7 @@ def test_a_page_carries_what_its_worker_writes_and_outlives_it(directory: Path) 
             path = session.script(
                 """
                 import os, sys
-                from seamark._worker.progress import ProgressPage
+                from seamark._worker.activity.progress import ProgressPage
                 page = ProgressPage.from_env("incarnation")
                 for _ in range(41):
                     page.ping()

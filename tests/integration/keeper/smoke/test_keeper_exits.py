@@ -161,7 +161,9 @@ def test_a_worker_that_ends_while_no_agent_lives_is_reported_with_its_status(dir
 def test_a_worker_that_was_dropped_is_told_from_others_also_when_its_page_is_gone(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as first:
-            text = "from seamark._worker.canaries import worker_page\nworker_page('').discarded = True\nexit(1)"
+            text = (
+                "from seamark._worker.activity.canaries import worker_page\nworker_page('').discarded = True\nexit(1)"
+            )
             held = await first.start("worker", first.script(text))
             exited = await first.next_exit()
             assert (exited.pid, exited.discarded) == (held.process.pid, True)

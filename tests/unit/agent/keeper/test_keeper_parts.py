@@ -18,8 +18,8 @@ import pytest
 import torch
 
 import seamark._base.environment
-import seamark._worker.host_memory
-import seamark._worker.progress
+import seamark._worker.activity.progress
+import seamark._worker.host.host_memory
 from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
 from seamarkd.agent.keeper.base import memory, records
@@ -77,19 +77,19 @@ def test_the_keeper_adds_nothing_to_the_path_of_the_job() -> None:
 
 
 def test_the_keeper_and_the_client_use_the_same_names_and_layout() -> None:
-    assert records.PROGRESS_FD == seamark._worker.progress.PROGRESS_FD
-    assert records.PROGRESS_BYTES == seamark._worker.progress.PAGE_SIZE
-    assert records.PROGRESS_NAME == seamark._worker.progress.MEMFD_NAME
+    assert records.PROGRESS_FD == seamark._worker.activity.progress.PROGRESS_FD
+    assert records.PROGRESS_BYTES == seamark._worker.activity.progress.PAGE_SIZE
+    assert records.PROGRESS_NAME == seamark._worker.activity.progress.MEMFD_NAME
     assert memory.MEMORY_FD == seamark._base.environment.MEMORY_FD
-    assert memory.MEMORY_NAME == seamark._worker.host_memory.MEMFD_NAME
+    assert memory.MEMORY_NAME == seamark._worker.host.host_memory.MEMFD_NAME
     for name in ("INTERRUPTED", "SAVES_AT_SIGTERM", "DEBUGGER_QUIT"):
-        assert getattr(memory, name) == getattr(seamark._worker.host_memory, name)
+        assert getattr(memory, name) == getattr(seamark._worker.host.host_memory, name)
     assert worker.WORKER == seamark._base.environment.WORKER
-    assert records.MOST_LAUNCHED == seamark._worker.progress.MOST_LAUNCHED
+    assert records.MOST_LAUNCHED == seamark._worker.activity.progress.MOST_LAUNCHED
     assert worker.CHECKPOINT_DIR == seamark._base.environment.CHECKPOINT_DIR
     assert worker.CHECKPOINT_SECONDS == seamark._base.environment.CHECKPOINT_SECONDS
     fd = records.blank_page()
-    read = seamark._worker.progress.ProgressPage(fd)
+    read = seamark._worker.activity.progress.ProgressPage(fd)
     assert not read.discarded
     assert not records.says_discarded(fd)
     os.pwrite(fd, b"\1", records.PROGRESS_DISCARDED)

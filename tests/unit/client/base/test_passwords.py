@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from seamark._base.passwords import without_passwords
-from seamark._worker.error_report import describe
+from seamark._worker.errors.error_report import describe
 from seamarkd.config.loading import load
 from seamarkd.config.settings import SettingsError
 from seamarkd.runtime.logs import JsonFormatter, TextFormatter

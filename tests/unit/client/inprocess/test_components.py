@@ -13,7 +13,7 @@ import pytest
 import seamark
 from seamark import inprocess
 from seamark._torch.aborts import IterationAborted, ProcessGroups
-from seamark._worker.progress import Timeouts
+from seamark._worker.activity.progress import Timeouts
 from seamark.inprocess.abort import AbortTransformerEngine
 from seamark.inprocess.components import Components
 from seamark.inprocess.exceptions import (

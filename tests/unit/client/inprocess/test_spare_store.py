@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from seamark._worker.error_report import is_communication_error
+from seamark._worker.errors.error_report import is_communication_error
 from seamark.inprocess.exceptions import StoreUnreachableError
 from seamark.inprocess.spare_store import SpareStore
 from seamark.protocol.messages import StoreAddress

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 import seamark
-from seamark._worker.interrupt import DEFAULT_SIGNAL
+from seamark._worker.stops.interrupt import DEFAULT_SIGNAL
 
 
 @seamark.unwrapped

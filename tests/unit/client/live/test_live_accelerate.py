@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from seamark._storage.disk.disk_storage import wait_for_writes
-from seamark._worker.frameworks import forget_process_group
+from seamark._worker.calls.frameworks import forget_process_group
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations.accelerate import live_state
 from seamark.live.live import Live

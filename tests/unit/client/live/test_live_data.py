@@ -17,7 +17,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.positions import Division, Positions, fitted
 from seamark._state.schema import Position
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")

@@ -17,7 +17,7 @@ from seamark._engine import pacing
 from seamark._engine.resume_check import check
 from seamark._storage import traces
 from seamark._storage.memory.memory_storage import MemoryStorage
-from seamark._worker import preemption
+from seamark._worker.stops import preemption
 from support.one_rank import Diary, end_job, new_process
 from support.recorded_steps import added_compilations
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from seamark._resume.drill import is_time_to_kill
+from seamark._engine.drill import is_time_to_kill
 
 
 @pytest.mark.parametrize(

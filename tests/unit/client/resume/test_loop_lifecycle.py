@@ -9,7 +9,7 @@ import torch
 
 import seamark
 from seamark._engine import pacing
-from seamark._resume.duties import Duties
+from seamark._engine.duties import Duties
 from seamark._state.gradients import OBSERVED_STEPS
 from support.one_rank import new_process
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from seamark._resume.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
+from seamark._engine.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
 
 
 def follow(events, phase=LoopPhase.SETUP):
@@ -18,7 +18,7 @@ def follow(events, phase=LoopPhase.SETUP):
 
 
 def test_the_table_needs_no_torch():
-    code = "import sys, seamark._resume.phases; sys.exit('torch' in sys.modules)"
+    code = "import sys, seamark._engine.phases; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

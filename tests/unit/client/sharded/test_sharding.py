@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 import seamark
 from seamark import sharding
 from seamark._base.environment import WorkerEnvironment
-from seamark._worker.notices import tell_user
+from seamark._worker.connection.notices import tell_user
 from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ReportFailure, ShardLease
 from seamark.sharded import requests
 from seamark.sharding import Line, Shard, ShardError, Shards

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
+from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base.exceptions import RestartAbort
 from seamark._state.last_bits import Sketcher
-from seamark._worker.suspects import SUSPECTS
-from seamark.integrations._core.frozen import FrozenWeights
+from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, stored
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

@@ -7,10 +7,10 @@ import sys
 import pytest
 import torch
 
+from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base.exceptions import RestartAbort
 from seamark._state.encoding import from_bytes, pack, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark.integrations._core.frozen import FrozenWeights
 from support.released import released_wheel
 
 TENSORS = [torch.arange(-6000.0, 3000).view(3, -1).T, torch.arange(7).bfloat16()[1:], torch.empty(0), torch.tensor(3)]

@@ -25,7 +25,7 @@ from seamark._storage.memory import mirror
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing import files, streams
 from support.one_rank import Call

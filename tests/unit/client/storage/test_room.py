@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from seamark._auto.record.directory import saved_at
 from seamark._storage.disk.room import DiskSpace, Plan, Removal, has_plenty, plan_checkpoint, removal_for_script
-from seamark.integrations.runs.directory import saved_at
 
 TWO_OLDER = {10: 100, 20: 100}
 

@@ -25,7 +25,7 @@ from seamark._storage.memory.retention import Version
 from seamark._storage.memory.sharing import RankHost, roles_of
 from seamark._storage.memory.slots import Slots
 from seamark._storage.save_order import SaveNotes
-from seamark._worker.host_memory import HostMemory
+from seamark._worker.host.host_memory import HostMemory
 from support.one_rank import end_job, new_process
 from support.standalone import wait_for
 

@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 import seamark
 from seamark._state.loaders import replay
 from seamark._state.loaders.batches import Epoch
-from seamark._worker.canaries import worker_page
+from seamark._worker.activity.canaries import worker_page
 from support.one_rank import new_process
 from support.proofs import size
 from support.samples import Augmented, Counted, Stream, WithHiddenCount, WithOwnGenerator

@@ -10,7 +10,7 @@ import unittest
 import pytest
 from torch import nn
 
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, load, stored, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

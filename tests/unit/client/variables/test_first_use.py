@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._auto.adapters.attributes import AttributeState, Holder
 from seamark._state.variables import first_use
-from seamark._worker.suspects import SUSPECTS
-from seamark.integrations._core.attributes import AttributeState, Holder
+from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, load, stored, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

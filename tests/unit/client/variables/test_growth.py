@@ -8,11 +8,11 @@ import itertools
 import pytest
 import torch
 
+from seamark._auto.adapters.attributes import AttributeState, Holder
+from seamark._auto.adapters.leaks import Kills
 from seamark._state.schema import metadata
 from seamark._state.variables import growth
 from seamark._state.variables.growth import GROWTH, Growth, is_never_shortened
-from seamark.integrations._core.attributes import AttributeState, Holder
-from seamark.integrations.runs.leaks import Kills
 from support.variables import fresh_process, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

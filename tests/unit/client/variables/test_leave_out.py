@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._auto.adapters.attributes import AttributeState, Holder
 from seamark._base.environment import LEAVE_OUT
 from seamark._state.schema import metadata
 from seamark._state.variables import leave_out
-from seamark._worker.suspects import SUSPECTS
-from seamark.integrations._core.attributes import AttributeState, Holder
+from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, load, stored, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

@@ -6,9 +6,9 @@ from unittest import mock
 
 import torch
 
+from seamark._auto.adapters.attributes import LOST, AttributeState, Holder
 from seamark._state.encoding import from_bytes, to_bytes
-from seamark._worker.suspects import SUSPECTS
-from seamark.integrations._core.attributes import LOST, AttributeState, Holder
+from seamark._worker.errors.suspects import SUSPECTS
 
 
 class Meter:

@@ -30,7 +30,7 @@ from seamark._state.variables import liveness, variables
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
-from seamark._worker.suspects import SUSPECTS
+from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, stored, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)

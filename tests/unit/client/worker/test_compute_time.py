@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch._dynamo.testing import CompileCounter
 
 from seamark._torch.background import Background
-from seamark._worker import compute_time
-from seamark._worker.compute_time import ComputeTimer
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity import compute_time
+from seamark._worker.activity.compute_time import ComputeTimer
+from seamark._worker.activity.progress import ProgressPage
 
 
 class Training:

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import seamark
-from seamark._worker import running_calls
-from seamark._worker.interrupt import DEFAULT_SIGNAL
-from seamark._worker.running_calls import current_call, watched
+from seamark._worker.calls import running_calls
+from seamark._worker.calls.running_calls import current_call, watched
+from seamark._worker.stops.interrupt import DEFAULT_SIGNAL
 
 
 @pytest.fixture(autouse=True)

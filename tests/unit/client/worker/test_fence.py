@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 
 from seamark import checkpoints
-from seamark._worker import fence
-from seamark._worker.fence import Fence, InvalidStateError
-from seamark._worker.interrupt import Interrupter
+from seamark._worker.stops import fence
+from seamark._worker.stops.fence import Fence, InvalidStateError
+from seamark._worker.stops.interrupt import Interrupter
 from seamark.inprocess.exceptions import RestartInterrupt
 from seamark.protocol.messages import Dataset, ShardLease
 from seamark.sharded.collecting import ResultBatch

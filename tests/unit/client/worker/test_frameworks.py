@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 import torch.distributed as dist
 
-from seamark._worker.frameworks import forget_process_group, who_made_a_group
+from seamark._worker.calls.frameworks import forget_process_group, who_made_a_group
 
 
 def test_the_shared_state_of_accelerate_is_reset_with_the_process_group(monkeypatch: pytest.MonkeyPatch) -> None:

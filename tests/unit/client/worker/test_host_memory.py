@@ -13,7 +13,7 @@ import pytest
 
 from seamark._base.environment import MEMORY_FD
 from seamark._base.system_calls import memfd_create
-from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
+from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory, host_memory
 
 MEGABYTE = 1 << 20
 
@@ -75,7 +75,7 @@ def test_a_later_process_finds_each_area_by_its_name(fd: int) -> None:
 @pytest.mark.parametrize("has_populate", [True, False])
 def test_only_allocated_data_takes_memory_until_it_is_freed(fd: int, has_populate, monkeypatch) -> None:
     if not has_populate:
-        monkeypatch.setattr("seamark._worker.host_memory._MADV_POPULATE_WRITE", 9_999)
+        monkeypatch.setattr("seamark._worker.host.host_memory._MADV_POPULATE_WRITE", 9_999)
     memory = HostMemory(fd)
     area, other = memory.area("area"), memory.area("other")
     other.write_header(b"stays")
@@ -96,7 +96,7 @@ def test_only_allocated_data_takes_memory_until_it_is_freed(fd: int, has_populat
 
 ADDS_NAMES = """
 import sys
-from seamark._worker.host_memory import host_memory
+from seamark._worker.host.host_memory import host_memory
 
 print(flush=True)
 sys.stdin.read()

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from seamark._worker.interrupt import DEFAULT_SIGNAL, REPEAT_INTERVAL, Interrupter
+from seamark._worker.stops.interrupt import DEFAULT_SIGNAL, REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.exceptions import RestartError, RestartInterrupt
 from support.proofs import size
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._worker.likely_variables import likely_variables
+from seamark._worker.errors.likely_variables import likely_variables
 
 
 class Reader:

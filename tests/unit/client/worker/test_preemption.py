@@ -13,8 +13,8 @@ from contextlib import contextmanager
 import pytest
 
 import seamark
-from seamark._worker import preemption
-from seamark._worker.progress import ProgressPage
+from seamark._worker.activity.progress import ProgressPage
+from seamark._worker.stops import preemption
 
 
 @pytest.fixture

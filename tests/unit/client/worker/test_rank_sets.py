@@ -6,7 +6,7 @@ import pytest
 
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
-from seamark._worker.rank_sets import SIDE_BY_SIDE, SIDE_PROCESS, RankSets
+from seamark._worker.host.rank_sets import SIDE_BY_SIDE, SIDE_PROCESS, RankSets
 
 
 def with_two_ranks() -> RankSets:

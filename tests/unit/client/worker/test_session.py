@@ -14,10 +14,10 @@ import pytest
 import zmq
 
 from seamark._base.environment import WorkerEnvironment
-from seamark._worker.error_report import OWN_DIRECTORY, TEXT_LIMIT, describe
-from seamark._worker.interrupt import REPEAT_INTERVAL, Interrupter
-from seamark._worker.notices import abort_job
-from seamark._worker.session import EVERY_ITERATION, Session
+from seamark._worker.connection.notices import abort_job
+from seamark._worker.connection.session import EVERY_ITERATION, Session
+from seamark._worker.errors.error_report import OWN_DIRECTORY, TEXT_LIMIT, describe
+from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.exceptions import AgentConnectionError, RestartError, RestartInterrupt
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import RANKS, AbortJob, Cause, Failure, FailureEvent
@@ -179,7 +179,7 @@ def test_a_traceback_begins_with_the_script() -> None:
 def test_without_a_wrapper_the_agent_gets_the_reason_of_an_abort(agent: zmq.Socket[bytes], monkeypatch, caplog) -> None:
     who = worker(agent)
     monkeypatch.setattr(WorkerEnvironment, "read", lambda: who)
-    monkeypatch.setattr("seamark._worker.notices.ANSWER_TIMEOUT_MS", 30_000)
+    monkeypatch.setattr("seamark._worker.connection.notices.ANSWER_TIMEOUT_MS", 30_000)
     (aborting := threading.Thread(target=abort_job, args=("diverged",))).start()
     message, hello = agent.recv_multipart(), agent.recv_multipart()
     agent.send_multipart(hello)

@@ -6,10 +6,10 @@ import math
 
 import pytest
 
+from seamark._worker.activity.progress import Phase, ProgressPage, Timeouts, name_words
 from seamark._worker.hangs import slow_lines
 from seamark._worker.hangs.callstack import StackFrame
-from seamark._worker.host_memory import HostMemory
-from seamark._worker.progress import Phase, ProgressPage, Timeouts, name_words
+from seamark._worker.host.host_memory import HostMemory
 from seamarkd.agent.rules.hang import HangWatch, Reading
 
 UPLOAD, LOAD = [StackFrame("train.py", 7, "upload")], [StackFrame("train.py", 3, "load")]

@@ -1,7 +1,7 @@
 """The job's memory on this node: a memfd in which workers keep snapshots for their replacements.
 
 The fork server, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So
-a new fork server or agent finds it in /proc, by its name. Workers write it (`seamark._worker.host_memory`).
+a new fork server or agent finds it in /proc, by its name. Workers write it (`seamark._worker.host.host_memory`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from ..shared import marks, system_calls
 from .log import log_line
 
-# As in seamark._base.environment and seamark._worker.host_memory.
+# As in seamark._base.environment and seamark._worker.host.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 SAVE_ORDER = b"/save order "

@@ -12,7 +12,7 @@ from ..shared import marks, system_calls
 from .processes import lives
 from .requests import Message, Refused, process_key
 
-# The layout of the page, as in seamark._worker.progress. The positions are in bytes.
+# The layout of the page, as in seamark._worker.activity.progress. The positions are in bytes.
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 PROGRESS_DISCARDED = 8 * 13
 PROGRESS_IDENTITY = 8 * 160

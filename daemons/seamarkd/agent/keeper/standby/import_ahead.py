@@ -332,7 +332,7 @@ class Bindings:
     def add_new_modules(self) -> None:
         for name in sys.modules.keys() - self._seen:
             self._seen.add(name)
-            if name.startswith("seamark.integrations."):
+            if name.startswith(("seamark._auto.", "seamark.integrations.")):
                 # The hooks of --auto-resume complete themselves when torch is imported, and no script uses them.
                 continue
             module = sys.modules[name]

@@ -1,0 +1,9 @@
+"""What the adapters for trainers and for custom loops share.
+
+attaching        checks whether a framework can be protected
+found_trainings  tells the user what is not protected
+attributes       saves the attributes of objects without a ``state_dict``, such as callbacks
+trainings        a training loop's entry in the run record, and the collectives at its start
+user_changes     says what a resume does with each change, and which command does something else
+leaks            leaves out a growing variable that kills each process which restores it
+"""

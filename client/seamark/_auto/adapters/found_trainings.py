@@ -1,0 +1,54 @@
+"""Records whether ``--auto-resume`` found a training loop in this process, and warns about unprotected loops."""
+
+from __future__ import annotations
+
+import sys
+
+from seamark._auto.run.script_run import RUN
+from seamark._base.exceptions import RestartAbort
+from seamark._worker.connection.notices import abort_job
+from seamark._worker.errors.hook_errors import has_failed, tell_unprotected
+
+NOTHING = (
+    "--auto-resume has found no training loop, so the script runs without snapshots. Auto-resume needs a Trainer of "
+    "transformers, Lightning or torchtitan, or a for or while loop that updates the weights, in the main thread and "
+    "after init_process_group"
+)
+
+_found: set[bool] = set()
+"""The kinds of training loops found so far: True for a framework's trainer, False for a custom loop."""
+
+
+def note_found(*, is_trainer: bool = True) -> None:
+    """Records that a training loop was found, and that the user has been told whether it is protected."""
+    _found.add(is_trainer)
+
+
+def has_found_trainer() -> bool:
+    """Whether a framework's trainer was found, in which case the script's custom loops are not tracked."""
+    return True in _found
+
+
+def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
+    """Marks the run as unprotected, and tells the user why it gets no snapshots."""
+    note_found(is_trainer=is_trainer)
+    if is_trainer and RUN.parent and RUN.outputs.is_replaying:
+        abort_job(text := f"--resume-from: this training can't have the state of its parent, because {reason}")
+        raise RestartAbort(text)
+    tell_unprotected(f"this training runs without auto-resume, because {reason}")
+    RUN.leave_unprotected()
+
+
+def tell_of_updates(place: str, why: str) -> None:
+    """Warns about weight updates that happen outside any instrumented loop."""
+    note_found(is_trainer=False)
+    tell_unprotected(f"--auto-resume has found no training loop around {place}, so a failure repeats its steps. {why}")
+    if not RUN.trainings:
+        RUN.leave_unprotected()
+
+
+def tell_that_nothing_is_found() -> None:
+    """Warns once if no training loop was found, unless the script uses ``track`` or ``call.live``."""
+    trainings = sys.modules.get("seamark._engine.trainings")
+    if not _found and not has_failed() and not (trainings and trainings.has_trainings()):
+        tell_unprotected(NOTHING)

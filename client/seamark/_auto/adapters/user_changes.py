@@ -1,0 +1,149 @@
+"""Tells the user what a resume does with each change to the run, and which command does something else.
+
+All ranks call these functions together, and rank 0 speaks.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping
+
+from seamark._auto.files.edits import NAMED
+from seamark._auto.record import directory
+from seamark._auto.record.events import Stage
+from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
+from seamark._auto.run.script_run import RUN
+from seamark._base import urls
+from seamark._base.environment import RESUME_STEP, SAME_RUN, SKIP_STEPS
+from seamark._base.exceptions import RestartAbort
+from seamark._base.shortening import RUN_WITH, listed
+from seamark._base.step_ranges import parse_step_ranges
+from seamark._state.changes import change_of
+from seamark._state.schema import Metadata
+from seamark._state.tracked_state import TrackedState
+from seamark._torch.group import gather, own_rank
+from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.errors.suspects import SUSPECTS
+
+LENGTH = "the length of "
+"""Begins the entries of ``RunFingerprint.built`` that have the lengths of the loaders."""
+SKIPPED = "skipped steps"
+"""The name of the `Note` with the value of ``--skip-steps`` that the user has been told about."""
+
+
+def resume_from(run: str) -> str:
+    """Returns the end of a sentence that suggests a new run from the state in ``run``."""
+    return f"{RUN_WITH}--resume-from {shlex.quote(urls.relative(run))}"
+
+
+def check_own_checkpoints(place: str, step: int, stage: Stage) -> None:
+    """Raises RestartAbort if the user wants to go back to a checkpoint of the script, but ``place`` has a later step.
+
+    Neither state is used or deleted on a guess. Call it when a job resumes the state of an earlier one.
+    """
+    finding, goes_back = gather(_own_checkpoints(stage) if own_rank() == 0 else None)[0]
+    if finding and RESUME_STEP not in os.environ:
+        earlier = listed(sorted((each for each in directory.saved_steps(place) if each < step), reverse=True))
+        cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)
+        cures += f"To delete Seamark's state and let the script load its own checkpoint{RUN_WITH}--from-scratch"
+        if goes_back and not os.environ.get(SAME_RUN):
+            raise RestartAbort(
+                f"{finding}, but Seamark's state of step {step} would replace what the script loads. Nothing was "
+                f"changed. To resume from step {step}, set {SAME_RUN}=1. {cures}"
+            )
+        if own_rank() == 0:
+            tell_user(f"{finding}, but the run resumes from Seamark's state of step {step}. {cures}")
+    if named := RUN.edits.visible():
+        RUN.note(NAMED, sorted({*RUN.notes.get(NAMED, ()), *map(RUN.record.portable, named)}))
+
+
+def _own_checkpoints(stage: Stage) -> tuple[str, bool]:
+    """Describes what the user has done with the script's checkpoints. Also returns whether that asks to go back."""
+    edits, outputs = RUN.edits, RUN.outputs
+    if loaded := sorted(map(os.path.relpath, edits.loaded)):
+        return f"the edited script loads {some(loaded, ', ')}", edits.has_loaded_older()
+    deleted = [*map(os.path.relpath, edits.deleted_checkpoints())]
+    # A new machine names the files that it lacks by itself.
+    if not deleted or (RUN.travel and RUN.travel.has_arrived and not edits.is_new):
+        return "", False
+    is_looked_for = bool(outputs.own_checkpoints or outputs.concealed_checkpoints(stage))
+    return f"the script's latest checkpoints are gone ({some(deleted, ', ')})", is_looked_for and edits.is_new
+
+
+def name_skipped_steps(step: int) -> None:
+    """Says which updates ``--skip-steps`` leaves out in a run that is at ``step``, unless an earlier start has."""
+    text = os.environ.get(SKIP_STEPS, "")
+    if own_rank() == 0 and RUN.notes.get(SKIPPED, "") != text:
+        RUN.note(SKIPPED, text)
+        for steps in parse_step_ranges(text):
+            if steps.start < step:
+                tell_user(
+                    f"--skip-steps: the run has already made the updates of {_steps(steps[: step - steps.start])}"
+                    + (". To go back, add --resume-step N" if step > 1 else ", before Seamark knew the loop")
+                )
+            if later := steps[max(step - steps.start, 0) :]:
+                tell_user(f"--skip-steps leaves out the updates of {_steps(later)}")
+
+
+def _steps(steps: range) -> str:
+    return f"step {steps[0]}" if len(steps) == 1 else f"the steps {steps[0]} to {steps[-1]}"
+
+
+def apply_changes(state: TrackedState, saved: Metadata, before: RunFingerprint | None, now: RunFingerprint) -> None:
+    """Applies the user's changes to the state that was just restored from the parent, and names them."""
+    assert RUN.parent is not None
+    changes, failed = state.setup.apply(_setup_in(saved))
+    # An object may have kept a new setting by itself, and so differ from its saved state.
+    changed = state.setup.changed(_setup_in(saved))
+    SUSPECTS.lost = tuple(name for name in SUSPECTS.lost if not any(each.startswith(f"{name} ") for each in changed))
+    if state.variables:
+        numbers = state.variables.keep_new_numbers(saved.get("variables", {}), but=state.setup.holders)
+        changes += [change_of(*each) for each in (*numbers, *state.variables.kept_constants)]
+    if before:
+        built = differing(before.built, now.built)
+        variables = [f"the environment variable {name}" for name in differing(before.variables, now.variables)]
+        changes[:0] = [*differing(before.sources, now.sources), *variables]
+        changes += [change_of(name, before.built[name], now.built[name]) for name in built if name.startswith(LENGTH)]
+        if WEIGHTS in built:
+            failed.append("the new seed or initialization, because the weights and the RNG state are the parent's")
+    if own_rank() == 0:
+        start = f"this run starts from step {RUN.parent.step} of {urls.relative(RUN.parent.run)}"
+        tell_user(f"{start}. Changed: {'; '.join(changes)}" if changes else f"{start}, with the same settings")
+    if files := sorted(os.path.normpath(path) for path in (*saved.get("updated_files", ()), *saved.get("streams", ()))):
+        tell_user(f"these files of the parent are not taken back to the step of its checkpoint: {some(files, ', ')}")
+    if failed and own_rank() == 0:
+        tell_user(f"not applied: {'; '.join(failed)}")
+
+
+def name_kept_constants(state: TrackedState) -> None:
+    """Names the variables that have kept the values of the edited script in place of the saved ones."""
+    if own_rank() == 0 and state.variables and (kept := [change_of(*each) for each in state.variables.kept_constants]):
+        tell_user(f"these variables keep the values that the edited script gives them: {some(kept, '; ')}")
+
+
+def name_unfit_schedule(
+    state: TrackedState, saved: Metadata, step: int, before: RunFingerprint, now: RunFingerprint
+) -> None:
+    """Warns if an LR schedule counts steps, and another world size or batch size has changed how many an epoch has."""
+    lengths = [name for name in differing(before.built, now.built) if name.startswith(LENGTH)]
+    evidence = [change_of(name, before.built[name], now.built[name]) for name in lengths]
+    if (before.ranks == now.ranks and not evidence) or not (schedules := state.setup.step_schedules(step)):
+        return
+    earlier = _setup_in(saved)
+    evidence += [
+        change_of(name, earlier[name], state.setup.described[name])
+        for name in state.setup.changed(earlier)
+        if name.startswith(tuple(schedules))
+    ]
+    if evidence and own_rank() == 0:
+        ranks = f"with a world size of {now.ranks} in place of {before.ranks}, " * (before.ranks != now.ranks)
+        tell_user(
+            f"the LR schedule ({', '.join(schedules)}) may no longer fit, because it counts steps, and {ranks}these "
+            f"have changed: {some(evidence, '; ')}. To make it end with the training, keep the global batch size"
+        )
+
+
+def _setup_in(saved: Metadata) -> Mapping[str, str]:
+    """Returns the settings of the setup that made a state. Its optimizers still have those of the run's first start."""
+    return saved.get("setup", {}) | saved.get("first_settings", {})

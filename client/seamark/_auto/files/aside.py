@@ -1,0 +1,245 @@
+"""The only code that deletes, truncates or overwrites a file of the script. It keeps what it takes away.
+
+Each *piece* that is taken away becomes a file in the run's directory, with a description in JSON. It is
+dropped when the run has written it again. What is left at the end goes beside its original, as ``NAME.before-step-N``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import glob
+import io
+import itertools
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from seamark._auto.record.events import RunRecord
+from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._base import files
+from seamark._base.environment import LOOPS_DIRECTORY
+from seamark._worker.connection.notices import some, tell_user
+
+IN_RUN, LOCAL = "aside", f"{DIRECTORY}.aside"
+"""The directory for pieces inside the run's directory, and the prefix of one that is used if that is not at hand."""
+EVENTS = ".tfevents."
+BLOCK = 1 << 20
+
+
+class Piece(msgspec.Struct, omit_defaults=True):
+    """Describes bytes that were taken from a file. It is a stored format.
+
+    Attributes:
+        path, kept: the original, and the file that has the bytes now, both as in the run's record.
+        start: the offset of the bytes in the original.
+        attempt: the job and its number of restarts.
+        step: the step from which the run has resumed.
+        is_waiting: whether a resume has yet to decide what becomes of the piece.
+    """
+
+    path: str
+    kept: str
+    rank: int
+    at: float
+    attempt: str
+    start: int = 0
+    step: int = 0
+    is_waiting: bool = False
+
+
+def is_written_again(taken: int, written: int) -> bool:
+    """Whether ``written`` bytes replace ``taken`` ones. Repeated lines have other times, and so other lengths."""
+    return 2 * written >= taken
+
+
+class Aside:
+    """Changes the script's files for a resume. A method that can't keep the bytes raises OSError, and changes nothing.
+
+    Attributes:
+        step: the step from which this process resumes.
+        attempt: as in `Piece`.
+    """
+
+    def __init__(self, record: RunRecord) -> None:
+        self._record, self.step, self.attempt = record, 0, f"{record.job} {record.restarts}"
+        self._cuts: dict[str, list[Piece]] = {}
+        self.before_change: Callable[[str], object] = bool
+        """Is told each file that is about to be moved, cut or overwritten."""
+
+    # --- taking away ---------------------------------------------------------------------------------------
+
+    def remove(self, path: str, *, is_waiting: bool = False, rank: int | None = None) -> None:
+        """Moves a file aside."""
+        self.before_change(path)
+        piece = self._new_piece(path, is_waiting=is_waiting, rank=rank)
+        try:
+            self._move(path, piece)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            # A copy to another file system could take minutes.
+            near = Path(path).with_name(LOCAL) / os.path.basename(piece.kept)
+            near.parent.mkdir(exist_ok=True)
+            piece.kept = self._record.portable(str(near))
+            self._move(path, piece)
+
+    def keep(self, path: str, content: bytes | Path, *, is_waiting: bool = False, rank: int | None = None) -> None:
+        """Keeps the ``content`` of a file that other code is about to overwrite."""
+        piece = self._new_piece(path, is_waiting=is_waiting, rank=rank)
+        files.create(self.file_of(piece), content)
+        self._describe(piece)
+
+    def cut(self, path: str, start: int, end: int, *, repeated_from: int | None = None) -> int:
+        """Removes the bytes from ``start`` to ``end`` in place, and returns the file's new size.
+
+        The bytes behind ``repeated_from`` are not kept, because code that has run again has written them twice.
+        """
+        self.before_change(path)
+        with io.FileIO(path, "r+") as file:
+            if start < (last := min(end, end if repeated_from is None else repeated_from)):
+                piece = self._new_piece(path, start=start)
+                with self.file_of(piece).open("xb") as kept:
+                    kept.writelines(
+                        os.pread(file.fileno(), min(BLOCK, last - at), at) for at in range(start, last, BLOCK)
+                    )
+                self._describe(piece)
+                self._cuts.setdefault(path, []).append(piece)
+            file.seek(end)
+            return file.truncate(start + os.pwrite(file.fileno(), file.readall(), start))
+
+    def overwrite(self, path: str, content: bytes) -> None:
+        """Gives a file other content in place, so that open descriptors and mappings see it."""
+        if os.path.exists(path):
+            self.before_change(path)
+            self.keep(path, Path(path))
+        fill(path, [content])
+
+    # --- giving back ---------------------------------------------------------------------------------------
+
+    def waiting(self, paths: Iterable[str]) -> dict[str, Piece]:
+        """Returns the pieces of ``paths`` that wait for a resume."""
+        wanted = set(paths)
+        found = ((self._record.absolute(each.path), each) for each in (self._pieces() if wanted else ()))
+        return {path: piece for path, piece in found if piece.is_waiting and path in wanted}
+
+    def file_of(self, piece: Piece) -> Path:
+        """Returns the file that has the bytes of a piece."""
+        return Path(self._record.absolute(piece.kept))
+
+    def put_back(self, piece: Piece) -> None:
+        """Gives a whole file its name back. It replaces a file that repeated setup code has created."""
+        self._move_to(piece, self._record.absolute(piece.path))
+
+    def put_beside(self, piece: Piece) -> str:
+        """Moves a piece beside its original, and returns its new path."""
+        name = f"{self._record.absolute(piece.path)}.before-step-{self.step if piece.is_waiting else piece.step}"
+        choices = itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2)))
+        self._move_to(piece, path := next(itertools.filterfalse(os.path.lexists, choices)))
+        return path
+
+    def release(self, piece: Piece) -> None:
+        """Lets a waiting piece stay aside until the run has written it again."""
+        self._describe(msgspec.structs.replace(piece, is_waiting=False, step=self.step))
+
+    def drop(self, piece: Piece) -> None:
+        """Deletes a piece whose bytes are in their place again."""
+        for path in (self.file_of(piece), *self._descriptions(piece)):
+            path.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                path.parent.rmdir()
+
+    def forget_cuts(self, path: str) -> None:
+        """Drops the pieces of a log that the script rotates or removes. Its new lines can't be counted after that."""
+        for piece in self._cuts.pop(path, ()):
+            with contextlib.suppress(OSError):
+                self.drop(piece)
+
+    def settle(self, *, is_end: bool, of_all_ranks: bool = False) -> None:
+        """Drops the pieces that the run has written again. At its end, puts the others beside their originals."""
+        left = []
+        for piece in self._pieces():
+            with contextlib.suppress(OSError):
+                if piece.rank != self._record.rank and not of_all_ranks:
+                    continue
+                if not piece.is_waiting and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
+                    self.drop(piece)
+                elif is_end:
+                    left.append(os.path.relpath(self.put_beside(piece)))
+        if left:
+            tell_user(
+                f"a resume has taken output away that the run has not written again. It is kept as {some(left, ', ')}",
+                tuple(left),
+            )
+
+    # --- the pieces ----------------------------------------------------------------------------------------
+
+    def _directories(self) -> list[Path]:
+        # A run in a bucket, or one that has not reached its training, has no directory on this host.
+        local = f"{LOCAL}-{checksum(os.environ.get(LOOPS_DIRECTORY)):08x}"
+        return [*(Path(place, IN_RUN) for place in self._record.local_places), Path(self._record.absolute("."), local)]
+
+    def _new_piece(self, path: str, *, start: int = 0, is_waiting: bool = False, rank: int | None = None) -> Piece:
+        (directory := self._directories()[0]).mkdir(exist_ok=True)
+        kept, original = map(self._record.portable, (str(directory / os.urandom(8).hex()), path))
+        rank = self._record.rank if rank is None else rank
+        return Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting)
+
+    def _descriptions(self, piece: Piece) -> list[Path]:
+        return [directory / f"{os.path.basename(piece.kept)}.json" for directory in self._directories()]
+
+    def _describe(self, piece: Piece) -> None:
+        known = self._descriptions(piece)
+        files.write(next(filter(Path.exists, known), known[0]), msgspec.json.encode(piece), sync="content")
+
+    def _move(self, path: str, piece: Piece) -> None:
+        # With the description first, a kill leaves no piece whose origin is unknown.
+        self._describe(piece)
+        try:
+            os.rename(path, self.file_of(piece))
+        except OSError:
+            self._descriptions(piece)[0].unlink()
+            raise
+
+    def _move_to(self, piece: Piece, path: str) -> None:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        shutil.move(self.file_of(piece), path)
+        self.drop(piece)
+
+    def _pieces(self) -> Iterator[Piece]:
+        for path in [path for directory in self._directories() for path in sorted(directory.glob("*.json"))]:
+            with contextlib.suppress(OSError, msgspec.DecodeError):
+                if self.file_of(piece := msgspec.json.decode(path.read_bytes(), type=Piece)).exists():
+                    yield piece
+
+    def _written(self, piece: Piece) -> int:
+        """Returns how many bytes have taken the place of a piece.
+
+        TensorBoard continues in files with new names, and SQLite may have the latest rows in its write-ahead log.
+        """
+        path = Path(self._record.absolute(piece.path))
+        related = path.parent.glob(f"*{EVENTS}*" if EVENTS in path.name else f"{glob.escape(path.name)}-wal")
+        others = [each.stat() for each in related if each != path]
+        own = path.stat().st_size - piece.start if path.exists() else 0
+        return max(own, 0) + sum(each.st_size for each in others if each.st_mtime >= piece.at - 1)
+
+
+def fill(path: str, blocks: Iterable[bytes]) -> None:
+    """Overwrites a file whose content is kept elsewhere. It is not emptied first, because it may be memory-mapped."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        file.writelines(blocks)
+        file.truncate()
+
+
+def rename_damaged(path: Path) -> None:
+    """Gives a file that can't be loaded a name under which no framework looks for it."""
+    path.rename(f"{path}.damaged")
+
+
+def discard(path: str) -> None:
+    """Deletes a file or directory that repeated code has just written, and that an undisturbed run would not have."""
+    shutil.rmtree(path) if os.path.isdir(path) and not os.path.islink(path) else os.unlink(path)

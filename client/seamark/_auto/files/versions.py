@@ -1,0 +1,96 @@
+"""Tracks earlier contents of the run's files, to detect other writers and to serve code that rereads them on resume."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+
+from seamark._auto.record.events import RunRecord
+from seamark._auto.record.names import checksum
+
+SEALS, SLOTS, SEAL, SAMPLE = "seals", 4_096, struct.Struct("<IqI"), 16 << 10
+
+
+class Seals:
+    """Lets a later job detect which of the run's files another writer has changed.
+
+    A *seal* holds a checksum of the path, which also selects its slot, the file size, and a checksum of the first and
+    last bytes. A file is sealed at a snapshot, and unsealed before the run rewrites it. Appending does not break a
+    seal. The file ``seals`` is a stored format.
+    """
+
+    def __init__(self, record: RunRecord) -> None:
+        self._record, self._open = record, set[str]()
+
+    def before_write(self, path: str) -> None:
+        """Clears a file's seal before the run rewrites the file."""
+        if path not in self._open and len(self._open) < SLOTS:
+            self._open.add(path)
+            self._write(path, 0, 0)
+
+    def renew(self) -> None:
+        """Seals the files that were written since the last call."""
+        while self._open:
+            with contextlib.suppress(OSError):
+                if os.path.isfile(path := self._open.pop()):
+                    self._write(path, size := os.path.getsize(path), _sample(path, size))
+
+    def broken(self, paths: Iterable[str], since: float) -> Iterator[str]:
+        """Yields the sealed files whose contents changed after ``since``. Copying to another disk is not a change."""
+        for path in paths:
+            with contextlib.suppress(OSError, struct.error):
+                if os.path.getmtime(path) > since:
+                    with open(f"{self._record.places[0]}/{SEALS}", "rb") as file:
+                        key, size, sample = SEAL.unpack(os.pread(file.fileno(), SEAL.size, self._slot(path)[1]))
+                    if size and key == self._slot(path)[0] and sample != _sample(path, size):
+                        yield path
+
+    def _slot(self, path: str) -> tuple[int, int]:
+        return (key := checksum(self._record.portable(path))), key % SLOTS * SEAL.size
+
+    def _write(self, path: str, size: int, sample: int) -> None:
+        key, position = self._slot(path)
+        for place in self._record.local_places:
+            with contextlib.suppress(OSError), open(os.open(f"{place}/{SEALS}", os.O_RDWR | os.O_CREAT, 0o666)) as file:
+                os.pwrite(file.fileno(), SEAL.pack(key, size, sample), position)
+
+
+def _sample(path: str, size: int) -> int:
+    with open(path, "rb") as file:
+        count = min(size, SAMPLE)
+        return zlib.crc32(file.read(count) + os.pread(file.fileno(), count, size - count))
+
+
+class FirstReads:
+    """Preserves an output that was read after a training loop, as ``read-PHASE-CHECKSUM``, before it is replaced.
+
+    Cross-validation folds often share one ``checkpoint.pt``. After a restart, each fold must be evaluated with its own
+    version again.
+    """
+
+    def __init__(self, record: RunRecord) -> None:
+        self._record, self._stages, self._replaced = record, dict[str, set[int]](), set[tuple[str, int]]()
+
+    def before_read(self, path: str, stage: int) -> str:
+        """Returns the preserved copy that ``stage`` originally read, or an empty string to read ``path`` itself."""
+        if not self._record.local_places or (path, stage) in self._replaced:
+            return ""
+        self._stages.setdefault(path, set()).add(stage)
+        return kept if os.path.exists(kept := self._kept(path, stage)) else ""
+
+    def before_change(self, path: str, *, is_in_place: bool) -> None:
+        """Preserves ``path`` for the stages that read it, before the script overwrites, renames or removes it."""
+        for stage in self._stages.pop(path, ()):
+            self._replaced.add((path, stage))
+            if not os.path.exists(kept := self._kept(path, stage)):
+                with contextlib.suppress(OSError):
+                    is_linked = not is_in_place and os.stat(path).st_dev == os.stat(os.path.dirname(kept)).st_dev
+                    (os.link if is_linked else shutil.copyfile)(path, unfinished := f"{kept}.{os.getpid()}")
+                    os.rename(unfinished, kept)
+
+    def _kept(self, path: str, stage: int) -> str:
+        return f"{self._record.places[0]}/read-{stage}-{checksum(self._record.portable(path)):08x}"

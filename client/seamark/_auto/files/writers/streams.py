@@ -1,0 +1,147 @@
+"""Keeps the output of writers that a resume can't continue, such as those of gzip, zip, parquet and HDF5.
+
+A *stream* is a file that the script holds open at a snapshot, and that is no plain log. Its writer has state of its
+own, and the restarted script would empty the file. So the file is moved aside before the script runs again, and ends up
+as ``NAME.before-step-N`` beside the new one. A stream that the script has closed is complete, and gets its name back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from seamark._auto.files.aside import Aside
+from seamark._auto.files.writers.open_files import open_for_writing
+from seamark._auto.files.writers.writings import Writings
+from seamark._auto.record import names
+from seamark._worker.connection.notices import some, tell_user
+
+MOST_SEEN = 10_000
+LARGEST_COPY = 1 << 30
+"""The limit for a stream that the run has not created. That one is copied, because the script may need it."""
+
+
+class Streams:
+    """Follows the streams of this process."""
+
+    def __init__(self, writings: Writings, aside: Aside) -> None:
+        self._writings, self._aside, self._started_at = writings, aside, time.time()
+        self._open, self._told = set[str](), set[int]()
+        self._raw_sizes: dict[str, int | None] = {}
+        self._seen: dict[str, bool] = {}
+        """The files that the hooks have seen opened, and whether the run has created or emptied them."""
+
+    def before_open(self, path: str, *, empties: bool) -> None:
+        """Notes a call that opens ``path`` for writing."""
+        if len(self._seen) >= MOST_SEEN:
+            self.forget_closed(open_for_writing())
+        self._seen[path] = self._seen.get(path) or empties or not os.path.lexists(path)
+
+    def note_descriptor(self, path: str) -> None:
+        """Notes a call of ``os.open``. A script may leak such a descriptor, so it is a stream only if it grows."""
+        if len(self._raw_sizes) < MOST_SEEN:
+            self._raw_sizes[path] = None
+
+    def has_seen(self, path: str) -> bool:
+        """Whether `before_open` was called for a file that may still be open."""
+        return path in self._seen
+
+    def forget_closed(self, held: Collection[str]) -> None:
+        """Forgets the calls of `before_open` whose files are not among the ``held`` ones."""
+        self._seen = {path: is_own for path, is_own in self._seen.copy().items() if path in held}
+        self._raw_sizes = {path: size for path, size in self._raw_sizes.copy().items() if path in held}
+
+    def follow(self, held: Mapping[str, int], stage: int, trains_since: float, *, in_setup: bool = False) -> list[str]:
+        """Records which of the ``held`` files, given with their flags, are streams, and returns these."""
+        found = self._open & held.keys()
+        for path in held.keys() - found:
+            is_own = self._seen.get(path) or held[path] & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY
+            with contextlib.suppress(OSError):
+                if os.path.isfile(path) and self._is_written(path, trains_since, is_own=is_own):
+                    found.add(path)
+                    self._writings.begin(path, stage, is_own=is_own, in_setup=in_setup)
+        for path in self._open - found:
+            self._writings.end(path)
+        self._open = found
+        return sorted(found)
+
+    def warn(self) -> None:
+        """Tells the user once about each kind of stream that is open."""
+        new = {path: key for path in sorted(self._open) if (key := names.pattern_of(path)) not in self._told}
+        self._told.update(new.values())
+        if shown := tuple(map(os.path.relpath, new)):
+            tell_user(
+                f"the script keeps {some(shown, ', ')} open, and a resume can't continue such a file. It would keep "
+                "the earlier part as NAME.before-step-N, which lacks whatever the writer had not flushed. To avoid "
+                "that, write plain text, or close each file in the step that opens it",
+                shown,
+            )
+
+    def before_script(self) -> None:
+        """Moves aside the streams that the setup code may open again."""
+        self._put_away([path for path, each in self._writings.earlier.items() if each.in_setup or not each.is_over])
+
+    def before_rerun(self, stage: int, snapshot_at: float) -> None:
+        """Moves aside the streams that the start of the interrupted epoch may open again."""
+        earlier = self._writings.of_rank().items()
+        self._put_away([path for path, each in earlier if each.phase == stage and each.at > snapshot_at])
+
+    def after_earlier_loop(self, stage: int) -> None:
+        """Puts back the streams that a finished training loop has completed."""
+        earlier = self._writings.of_rank()
+        for path, piece in self._aside.waiting(earlier).items():
+            if earlier[path].is_over and earlier[path].phase <= stage:
+                with contextlib.suppress(OSError):
+                    self._aside.put_back(piece)
+                    self._completed(path)
+
+    def resume(self, open_at_snapshot: Collection[str], held: Collection[str]) -> None:
+        """Decides what becomes of the streams that were moved aside. ``held`` are the files that are open now."""
+        earlier, parts = self._writings.of_rank(), []
+        for path, piece in self._aside.waiting(earlier).items():
+            with contextlib.suppress(OSError):
+                # The new writer, if there is one, then repeats its steps into a file without a name.
+                if earlier[path].is_over and (path in held or path not in open_at_snapshot):
+                    self._aside.put_back(piece)
+                    self._completed(path)
+                elif path in open_at_snapshot:
+                    parts.append(os.path.relpath(self._aside.put_beside(piece)))
+                else:
+                    self._aside.release(piece)
+        if parts:
+            tell_user(
+                f"a resume can't continue the files that the script keeps open, so their earlier parts are kept as "
+                f"{some(parts, ', ')}. These lack what the writer had not flushed, and may have repeated steps",
+                tuple(parts),
+            )
+
+    def _is_written(self, path: str, trains_since: float, *, is_own: bool) -> bool:
+        """Whether training writes an open file. Many libraries open a dataset for writing, and never change it."""
+        if path in self._raw_sizes:
+            before, self._raw_sizes[path] = self._raw_sizes[path], os.path.getsize(path)
+            return before not in (None, self._raw_sizes[path])
+        # Compiled code may keep all changes in memory, and only its time shows that it has created the file.
+        since = trains_since if path in self._seen else self._started_at
+        return is_own or path in self._writings.earlier or os.path.getmtime(path) > since
+
+    def _completed(self, path: str) -> None:
+        if path in self._open:
+            self._open.discard(path)
+            self._writings.end(path)
+
+    def _put_away(self, paths: list[str]) -> None:
+        for path, each in self._writings.to_protect(
+            paths, self._aside, lambda path: self._writings.earlier[path].is_own
+        ):
+            try:
+                if each.is_own:
+                    self._aside.remove(path, is_waiting=True, rank=each.rank)
+                elif os.path.getsize(path) <= LARGEST_COPY:
+                    self._aside.keep(path, Path(path), is_waiting=True, rank=each.rank)
+                else:
+                    raise OSError(0, "it is too large for a copy")
+            except OSError as error:
+                tell_user(f"the restarted script may overwrite {path}, and Seamark can't keep it: {error.strerror}")

@@ -1,0 +1,8 @@
+"""Intercepts what the script does outside of its training state. A hook classifies a call, asks the policy, and acts.
+
+file_hooks    Python's and torch's file functions
+native_hooks  SQLite, h5py and Parquet
+own_saves     removes Seamark's checkpoints if the script's own save needs their room
+loggers       resumes Weights & Biases, MLflow and TensorBoard runs
+compiling     restores the compilers' caches before their first use, or suggests ``--keep-compile-cache``
+"""

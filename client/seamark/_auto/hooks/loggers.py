@@ -1,0 +1,208 @@
+"""Resumes Weights & Biases, MLflow and TensorBoard runs, and tracks the current Optuna trial.
+
+An id or a resume setting that the user gives always wins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from seamark._auto.run.script_run import RUN
+from seamark._base.after_import import AfterImport
+from seamark._base.environment import RESUME_STEP
+from seamark._base.patching import after_call, patch
+from seamark._objects.locations import any_store
+from seamark._objects.saves import ROLLBACK
+from seamark._worker.connection.notices import tell_user
+
+LATER_RUN = "after a rollback"
+"""Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
+EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
+
+_counts = Counter[str]()
+_trials: list[weakref.ref[Any]] = []
+
+
+def install() -> None:
+    """Patches Weights & Biases, MLflow, TensorBoard and Optuna when the script imports them."""
+    patches: dict[str, Callable[[Any], object]] = {
+        "wandb": _patch_wandb,
+        "mlflow.tracking.client": _patch_mlflow,
+        "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
+        EVENT_READER: lambda module: after_call(module.EventAccumulator, "__init__", _name_partial_curves),
+        "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
+    }
+    for name, apply in patches.items():
+        AfterImport(name, functools.partial(_apply, name, apply)).install()
+
+
+def parameters_of_trial() -> dict[str, Any]:
+    """Returns the parameters that Optuna has suggested in the current trial, or an empty dict."""
+    return dict(trial.params) if _trials and (trial := _trials[0]()) else {}
+
+
+def _note_trial(trial: Any) -> None:
+    _trials[:] = [weakref.ref(trial)]
+
+
+def _apply(name: str, apply: Callable[[Any], object]) -> None:
+    # Python also imports a directory with logs that has the name of the library.
+    with contextlib.suppress(AttributeError):
+        apply(sys.modules[name])
+
+
+def _next_run(library: str) -> tuple[str, str | None]:
+    """Returns the `Note` name for the logger run that the script is opening, and its earlier id, if any."""
+    if RUN.pid != os.getpid() or (RUN.outputs.stage.is_training and _counts[library]):
+        # A restart skips the earlier iterations of the loop, so the runs that it opens can't be counted.
+        return "", None
+    _counts[library] += 1
+    name = f"{library} run {_counts[library]} of rank {RUN.record.rank}"
+    return name, RUN.notes.get(name) if RUN.has_state and RUN.is_repeated else None
+
+
+def _patch_wandb(wandb: Any) -> None:
+    original = wandb.init
+
+    def init(*arguments: Any, **named: Any) -> Any:
+        if wandb.run is not None and not named.get("reinit"):
+            return original(*arguments, **named)
+        (name, first), settings = _next_run("wandb"), named.get("settings") or {}
+        first, new_at = _after_rollback(name, first) if first else (None, 0)
+
+        def given(option: str, setting: str) -> Any:
+            value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, None)
+            # For W&B, resume=False is the same as no value.
+            return named.get(option) or value or os.environ.get(f"WANDB_{setting.upper()}") or None
+
+        is_free = given("resume", "resume") in (None, "allow") and given("id", "run_id") in (None, first)
+        if (
+            first
+            and not new_at
+            and is_free
+            and not any(given(option, option) for option in ("resume_from", "fork_from"))
+        ):
+            # The configuration may have a new port or the new name of the output directory.
+            named = {"allow_val_change": True, **named, "id": first, "resume": "allow"}
+        run = original(*arguments, **named)
+        if name and isinstance(run.id, str):
+            if first and (text := _wandb_note(first, run.id, new_at)):
+                tell_user(text)
+            # The old run stays the current one until the rollback has happened.
+            RUN.note(*((f"{name} {LATER_RUN}", [new_at, run.id]) if new_at else (name, run.id)))
+        return run
+
+    patch(wandb, "init", init)
+
+
+def _after_rollback(name: str, first: str) -> tuple[str, int]:
+    """Returns the id of the current W&B run, and the step of a ``--resume-step`` that needs a new run, or 0.
+
+    W&B drops points below a run's last step, and can rewind a run only in a preview that not all servers have.
+    """
+    step, later = RUN.notes.get(f"{name} {LATER_RUN}") or (0, "")
+    if step and _has_gone_back(step):
+        RUN.note(name, first := later)
+    # A scheduler repeats the option, which then has no effect. A trainer opens its loggers after the rollback.
+    wanted = int(os.environ.get(RESUME_STEP) or 0)
+    return first, wanted if wanted and (wanted != step or not _has_gone_back(wanted)) else 0
+
+
+def _has_gone_back(step: int) -> bool:
+    stores = (any_store(RUN.record.absolute(each.directory)) for each in RUN.saved)
+    return any(ROLLBACK.format(step=step) in store.listing().objects for store in stores)
+
+
+def _wandb_note(first: str, now: str, gone_back_to: int) -> str:
+    """Returns what the user must know if the W&B run ``now`` follows the run ``first``; empty if it continues that."""
+    if gone_back_to and now == first:
+        return (
+            f"W&B keeps the points of its run {first} after step {gone_back_to}, and drops new ones for the same "
+            "steps. To see them, give wandb.init another id, or none"
+        )
+    if gone_back_to:
+        return f"W&B drops points for steps that it has already, so --resume-step begins a new W&B run after {first}"
+    if now != first:
+        return (
+            "W&B begins another run at each restart, because wandb.init gets another id, or a setting that prevents "
+            "a resume. Without these, Seamark continues the first run"
+        )
+    return ""
+
+
+def _patch_mlflow(module: Any) -> None:
+    """Patches MLflow's ``create_run`` to reopen the earlier attempt's run.
+
+    ``start_run`` and Lightning's logger call ``create_run`` only if the user has given no id.
+    """
+    kind, logged = module.MlflowClient, dict[str, dict[str, str]]()
+    create, log_one, log_many = kind.create_run, kind.log_param, kind.log_batch
+
+    def create_run(client: Any, *arguments: Any, **named: Any) -> Any:
+        name, first = _next_run("mlflow")
+        if first:
+            try:
+                client.update_run(first, status="RUNNING")
+                logged[first] = (run := client.get_run(first)).data.params
+                return run
+            except module.MlflowException as error:
+                tell_user(f"MLflow can't continue its run {first}, and begins another one: {error.error_code}")
+        run = create(client, *arguments, **named)
+        if name:
+            RUN.note(name, run.info.run_id)
+        return run
+
+    # MLflow refuses a second value of a parameter, such as the new name of the output directory.
+    def log_param(client: Any, run_id: str, key: str, value: Any, *more: Any, **named: Any) -> Any:
+        first = logged.get(run_id, {}).get(key, str(value))
+        return log_one(client, run_id, key, value if first == str(value) else first, *more, **named)
+
+    def log_batch(client: Any, run_id: str, metrics: Any = (), params: Any = (), *more: Any, **named: Any) -> Any:
+        new = [param for param in params or () if param.key not in logged.get(run_id, ())]
+        return log_many(client, run_id, metrics, new, *more, **named)
+
+    for function in (create_run, log_param, log_batch):
+        patch(kind, function.__name__, function)
+
+
+def _patch_tensorboard(module: Any) -> None:
+    """Patches TensorBoard so that event files are truncated on resume, like other logs.
+
+    ``purge_step`` would not work, because different tags may count in steps, epochs or samples.
+    """
+    kind, add = module.EventFileWriter, module.EventFileWriter.add_event
+
+    def add_event(writer: Any, event: Any) -> None:
+        outputs = RUN.outputs
+        is_repeated = outputs.is_replaying and outputs.has_training and RUN.has_state and event.HasField("summary")
+        if not is_repeated or os.path.realpath(writer.get_logdir()) not in map(
+            os.path.dirname, outputs.journal.marks["events"]
+        ):
+            add(writer, event)
+
+    def follow(writer: Any) -> None:
+        if RUN.pid == os.getpid() and os.path.isfile(path := getattr(writer, "_file_name", "")):
+            RUN.outputs.logs.add_event_file(os.path.realpath(path), writer)
+
+    patch(kind, "add_event", add_event)
+    after_call(kind, "__init__", follow)
+    after_call(kind, "close", lambda writer: setattr(writer, "closed", True))
+
+
+def _name_partial_curves(reader: Any) -> None:
+    """Warns if an ``EventAccumulator`` reads a single file in a directory that an earlier attempt has written to."""
+    if RUN.pid != os.getpid() or not os.path.isfile(path := getattr(reader, "path", "")):
+        return
+    directory = os.path.dirname(os.path.realpath(path))
+    if any(os.path.dirname(each) == directory and os.path.exists(each) for each in RUN.outputs.journal.marks["events"]):
+        tell_user(
+            f"the script reads a single file of TensorBoard in {os.path.relpath(directory)}, where each restart has "
+            "begun a new one. A plot of that file has only a part of the curves, but TensorBoard shows them whole"
+        )

@@ -1,0 +1,64 @@
+"""Tells `Writers` about the files that SQLite, h5py and pyarrow open, and often close before the next snapshot."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from typing import Any
+
+from seamark._auto.hooks.file_hooks import path_of_script
+from seamark._auto.run.script_run import RUN
+from seamark._base.after_import import AfterImport
+from seamark._base.patching import patch
+from seamark._base.user_code import has_hooks
+
+
+def install() -> None:
+    """Patches ``sqlite3.connect``, ``h5py.File`` and ``pyarrow.parquet.ParquetWriter`` when they are imported."""
+    AfterImport("sqlite3", _patch_sqlite).install()
+    AfterImport("h5py", _patch_h5py).install()
+    AfterImport("pyarrow.parquet", _patch_parquet).install()
+
+
+def _patch_sqlite() -> None:
+    original = (module := sys.modules["sqlite3"]).connect
+
+    def connect(*arguments: Any, **named: Any) -> Any:
+        given = arguments[0] if arguments else named.get("database")
+        # The database of a library, such as an Optuna study, also has other runs.
+        is_file = has_hooks(sys._getframe(1).f_code.co_filename) and not str(given).startswith((":memory:", "file:"))
+        if is_file and given and (path := path_of_script(given)):
+            RUN.outputs.writers.before_update(path, "database", empties=False)
+        else:
+            RUN.outputs.writers.ignore(str(given).partition("?")[0])
+        return original(*arguments, **named)
+
+    patch(module, "connect", connect)
+
+
+def _patch_h5py() -> None:
+    # Python also imports a directory of data that has the name of the library.
+    with contextlib.suppress(AttributeError):
+        kind = sys.modules["h5py"].File
+        original = kind.__init__
+
+        def open_file(file: Any, name: Any, mode: Any = "r", *more: Any, **named: Any) -> None:
+            if mode not in ("r", None) and isinstance(name, str | os.PathLike) and (path := path_of_script(name)):
+                RUN.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
+            original(file, name, mode, *more, **named)
+
+        patch(kind, "__init__", open_file)
+
+
+def _patch_parquet() -> None:
+    original = (kind := sys.modules["pyarrow.parquet"].ParquetWriter).__init__
+
+    def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
+        if path := path_of_script(where):
+            RUN.outputs.parent_files.before_write(path)
+            if RUN.outputs.stage.is_training:
+                RUN.outputs.writers.rewrites.before_write(path)
+        original(writer, where, *more, **named)
+
+    patch(kind, "__init__", open_file)

@@ -1,0 +1,15 @@
+"""The adapter for scripts with a custom training loop.
+
+importing       instruments the user's modules when they are imported
+rewriting       adds calls of ``loop_hooks``, which does not import torch, to the loops of a file
+packages        finds loops in installed packages, and caches their instrumented code
+original_code   hides the instrumentation from libraries that read bytecode
+tracker         the adapter: follows each running loop as a ``level``, and reports to the lifecycle
+discovery       remembers which loops are worth following
+unseen_updates  detects weight updates that bypass the optimizer hook
+meeting         determines whether all ranks train in the same loop
+start           builds the state from the objects that the script has when a loop starts
+cursor          saves a position in nested loops, and fast-forwards to it, with ``headers``
+iterators       tracks calls to ``next()``
+time_stamps     restores the variables that hold a timestamp taken during setup
+"""

@@ -1,0 +1,196 @@
+"""Saves a position in a script's nested loops, and fast-forwards a restarted process to it.
+
+A snapshot can be taken at the start of the first iteration after ``optimizer.step()``, in whichever loop that is. A
+restarted process runs the script up to the outermost loop, skips the completed iterations, and restores the small
+values saved at the start of the interrupted iteration. The code up to the next inner loop then runs again and recreates
+the files, progress bars and loaders that snapshots do not contain. The full state is loaded at the innermost loop, so
+nothing is counted twice.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from seamark._auto.adapters.attaching import Unsupported, refuse
+from seamark._auto.adapters.trainings import RecordedTraining, name_protected, packed_files
+from seamark._auto.loops import time_stamps
+from seamark._auto.loops.iterators import ScriptIterators
+from seamark._auto.loops.level import Level
+from seamark._auto.loops.unseen_updates import HandUpdates
+from seamark._auto.run.script_run import RUN
+from seamark._base import urls
+from seamark._base.exceptions import RestartAbort
+from seamark._engine.lifecycle import Lifecycle
+from seamark._engine.pacing import NEVER
+from seamark._state.encoding import from_bytes, to_bytes
+from seamark._state.schema import Metadata, PackedState, entries
+from seamark._state.tracked_state import does_not_fit
+from seamark._state.unchanged import UnchangedTensors
+from seamark._torch.group import own_rank
+from seamark._worker.activity.steps import timed
+from seamark._worker.calls.running_calls import why_no_rank
+from seamark._worker.errors.hook_errors import contained
+from seamark._worker.state_settings import Overhead
+
+ITERATOR_CURE = (
+    "an iterator's position is saved only from the script's first next(it) on, or if the iterator is created in a "
+    "loop's header"
+)
+
+
+class Cursor:
+    """The state of one outermost custom training loop, and the script's position in it.
+
+    Args:
+        levels: the running loops. The caller keeps this sequence up to date.
+        outermost: the entry of ``levels`` that is the outermost training loop.
+        optimizer: the optimizer that is about to make its first update, or None when resuming.
+
+    Attributes:
+        by_hand: stands for the optimizer of a loop that has none.
+
+    Raises:
+        Unsupported: the loop can't be snapshotted.
+    """
+
+    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators) -> None:
+        assert outermost.start is not None
+        self.outermost, self.start, self._levels = outermost, outermost.start, levels
+        refuse(why_no_rank())
+        self.state = self.start.state(optimizer, self._position, iterators)
+        self.by_hand = optimizer if isinstance(optimizer, HandUpdates) else None
+        if self.by_hand and self.state.state.is_sharded:
+            raise Unsupported("it updates a sharded model without a torch.optim.Optimizer")
+        self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
+        self._is_of_earlier_run = False
+        time_stamps.record(self.start.baseline, outermost.key)
+
+    def open(self, lifecycle: Lifecycle, max_overhead: Overhead) -> None:
+        """Opens ``lifecycle`` for this loop, and prepares the outermost level to seek if there is a saved state."""
+        self._lifecycle = lifecycle
+        around = self._levels[: self._levels.index(self.outermost)]
+        built = {f"the iteration of '{each.site.name}'": str(max(each.counted, each.items.taken)) for each in around}
+        lifecycle.open(record := RecordedTraining(self.outermost.key, since=self.start.at), "the loop")
+
+        def check(saved: Metadata, step: int) -> None:
+            if not saved.get("levels"):
+                raise does_not_fit(record.directory, "it was not saved by a custom loop under --auto-resume")
+
+        built = self.start.built | built
+        lifecycle.find_state(
+            self.state, max_overhead=max_overhead, built=built, check=check, duties=[self._name_iterators]
+        )
+        self._is_of_earlier_run = lifecycle.pending is not None and lifecycle.run.continues_earlier_run
+        lifecycle.loop_entered()
+        if pending := lifecycle.pending:
+            if site := pending.saved.get("loop_without_optimizer"):
+                self.by_hand = HandUpdates(site)
+            if not pending.saved["levels"][0]["top"]:
+                pending.go_back_to_start()
+            self.outermost.plan(list(pending.saved["levels"]))
+
+    def close(self) -> None:
+        """Releases the script's objects at once, although the state refers back to this cursor."""
+        del self.state, self.start, self.outermost
+
+    def name(self) -> None:
+        """Tells the user which loop is protected, and where its state is saved."""
+        if own_rank() == 0:
+            *outer, inner = self._training_levels()
+            around = f", inside the loop at {outer[0].site}" if outer else ""
+            where = urls.relative(RUN.directory)
+            name_protected(f"the loop at {inner.site}{around}, and saves to {where}")
+
+    # --- saving a position ---------------------------------------------------------------------------------
+
+    def _training_levels(self) -> Iterator[Level]:
+        return (level for level in self._levels if level.trains)
+
+    def _position(self) -> PackedState:
+        by_hand = entries(loop_without_optimizer=self.by_hand.site) if self.by_hand else {}
+        return entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files()
+
+    def packed_after_loop(self) -> PackedState:
+        """Returns the state after the outermost loop. If that has used all its items, a longer loop can continue it."""
+        if not self.outermost.is_exhausted:
+            return self.state.packed() | (entries(recorded_loss=loss) if (loss := self.state.recorded_loss) else {})
+        self.state.before_snapshot()
+        # An export needs the frozen weights too.
+        self.state.unchanged = UnchangedTensors(self.state.state)
+        return self.state.for_snapshot() | entries(levels=[self.outermost.packed() | {"ended": [], "is_over": True}])
+
+    @timed
+    def moment(self) -> bytes | None:
+        """Serializes the small values of the current state, for ``Level.entry`` and ``Level.top``."""
+        with contained():
+            return to_bytes(self.state.moment())
+        return None
+
+    @timed
+    def small_variables(self, *, looks: bool = True) -> dict[str, Any] | None:
+        """Returns the current values of the script's small variables, for ``Level.variables``."""
+        with contained():
+            return self.state.variables.small(looks=looks) if self.state.variables else None
+        return None
+
+    def _name_iterators(self, step: int) -> int:
+        """A duty that warns of untracked iterators after 2, 4, 8, ... steps, since an evaluation's may begin late."""
+        first_step = self._lifecycle.run.first_step
+        if not self.state.variables:
+            return NEVER
+        if (done := step - first_step) > 1 and done.bit_count() == 1:
+            own = [id(vars(each.source).get("value")) for each in self._levels]
+            with contained():
+                self.state.variables.name_iterators(own, ITERATOR_CURE, but_unused=True)
+        return first_step + (1 << done.bit_length())
+
+    # --- seeking a position --------------------------------------------------------------------------------
+
+    def seek(self, level: Level) -> list[Any]:
+        """Fast-forwards a loop to its saved iteration, and returns a list with that iteration's item."""
+        saved, pending = level.saved, self._lifecycle.pending
+        assert saved is not None
+        assert pending is not None
+        if level.planned or saved.get("has_ended"):
+            to_top = functools.partial(self.rewind, saved["top"], saved.get("variables"))
+            item = level.go_to(saved, to_top)
+            to_top()
+            return item
+        item = level.go_to(saved, pending.preview_variables)
+        for passed in self._levels:
+            passed.saved = None
+        self._lifecycle.position_reached()
+        if self._is_of_earlier_run:
+            self.name()
+        self._lifecycle.step_begins()
+        return [] if saved.get("is_over") else item
+
+    def rewind(self, moment: bytes | None, variables: Any = None) -> None:
+        """Restores the saved ``moment`` or ``variables`` for the code that runs again before the next inner loop."""
+        pending = self._lifecycle.pending
+        assert pending is not None
+        if moment or variables:
+            self._lifecycle.code_reruns()
+        if moment:
+            pending.go_back_to(from_bytes(moment))
+        elif variables:
+            pending.go_back_to_variables(variables)
+
+
+def missed_inner_loop(level: Level) -> RestartAbort:
+    """Returns the error for a loop whose saved iteration has ended without reaching the saved position."""
+    inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
+    return does_not_fit_script(
+        f"an iteration of the loop at {level.site} has ended without reaching the saved iteration of the inner "
+        f"loop{inner}"
+    )
+
+
+def does_not_fit_script(difference: str) -> RestartAbort:
+    """Returns the error for a saved position that the script does not reach."""
+    return RestartAbort(
+        f"the saved state in {RUN.directory} does not fit this script: {difference}. Continue with the script that "
+        "has saved it, or remove that directory to start again"
+    )

@@ -1,0 +1,99 @@
+"""The import hooks that instrument the loops of the user's modules."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import contextlib
+import importlib.machinery
+import runpy
+import threading
+import warnings
+from types import CodeType
+from typing import Any
+
+from seamark._auto.loops import original_code, packages
+from seamark._auto.loops.loop_hooks import sites
+from seamark._auto.loops.rewriting import rewritten
+from seamark._auto.run.script_run import RUN
+from seamark._base.patching import patch, replaced
+from seamark._base.user_code import HOOKED_FILES, is_users_file
+from seamark._worker.errors.hook_errors import contained
+
+_replacing_compile = threading.RLock()
+
+
+def install() -> None:
+    """Installs the import hooks that instrument the user's modules, and installed modules that may train."""
+    loader: Any = importlib.machinery.SourceFileLoader
+    get_code = loader.get_code
+
+    def get_rewritten_code(loader: Any, fullname: str) -> Any:
+        try:
+            # So Python reports errors, and writes the .pyc file of the plain code.
+            code = get_code(loader, fullname)
+        except SyntaxError as error:
+            raise error.with_traceback(None) from None
+        if code is None or not (is_users_file(code.co_filename) or packages.may_train(code)):
+            return code
+        return with_hooks(code, loader.get_data(loader.path), fullname, loader)
+
+    def get_rewritten_script(*arguments: Any) -> Any:
+        """Instruments a script for ``runpy.run_path``, whose helper's signature varies between Python versions."""
+        found = get_script(*arguments)
+        code = found if isinstance(found, CodeType) else found[0]
+        with contextlib.suppress(OSError), open(code.co_filename, "rb") as file:
+            code = with_hooks(code, file.read(), "__main__")
+        return code if isinstance(found, CodeType) else (code, *found[1:])
+
+    get_script = vars(runpy)["_get_code_from_file"]
+    patch(loader, "get_code", get_rewritten_code)
+    patch(runpy, "_get_code_from_file", get_rewritten_script)
+    original_code.install()
+
+
+def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -> CodeType:
+    """Returns instrumented code for a user's file or an installed module that may train, otherwise ``code``.
+
+    ``loader`` is the ``SourceFileLoader`` that has compiled ``code``, if any. Its changes to the source are kept.
+    """
+    if is_own := is_users_file(path := code.co_filename):
+        RUN.add_source(path, source)
+    elif not packages.may_train(code):
+        return code
+    # The file may have changed meanwhile, or be nested too deeply.
+    with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
+        if loader is None or _compiles_plainly(loader):
+            new, found = (rewritten if is_own else packages.rewritten)(source, path, module)
+        elif changed := _compiled_by(loader, source, path):
+            new, found = rewritten(changed, path, module, is_installed=not is_own)
+        else:
+            return code
+        sites.update({site.name: site for site in found})
+        if new:
+            original_code.BY_FILE[path] = code
+            HOOKED_FILES.add(path)
+            return new
+    return code
+
+
+def _compiles_plainly(loader: Any) -> bool:
+    method = getattr(loader.source_to_code, "__code__", None)
+    return method is not None and method.co_filename == "<frozen importlib._bootstrap_external>"
+
+
+def _compiled_by(loader: Any, source: bytes, path: str) -> bytes | str | ast.Module | None:
+    """Returns the text or syntax tree that another import hook, such as that of typeguard, makes of ``source``.
+
+    Returns None if the hook changes the bytecode too. Then the module has to run without Seamark's hooks.
+    """
+    compiled, builtin_compile = list[tuple[Any, Any]](), builtins.compile
+
+    def compile_and_record(source: Any, *arguments: Any, **named: Any) -> Any:
+        compiled.append((source, result := builtin_compile(source, *arguments, **named)))
+        return result
+
+    # The loader has shown its warnings already.
+    with _replacing_compile, warnings.catch_warnings(action="ignore"), replaced(builtins, compile=compile_and_record):
+        code = loader.source_to_code(source, path)
+    return next((given for given, result in compiled if result is code), None)

@@ -1,0 +1,10 @@
+"""A run's identity, its directory, and the stored history of its attempts.
+
+names           pure rules for a run's identity, and for names that contain a time or a number
+fingerprint     decides whether a saved state belongs to this run
+events          the stored format of the run's history
+stored_records  keeps that history in a bucket
+directory       finds, locks and removes the directory that holds the record
+finished        marks a finished run that stays, and chooses the directory of the next
+parent          finds the run from which ``--resume-from`` starts
+"""

@@ -1,0 +1,5 @@
+"""This process's run, from the start of the script to its exit.
+
+script_run  owns the run's phase, and passes each event on to the record and the files
+ending      stores the final checkpoint and the outputs of a finished run that stays
+"""

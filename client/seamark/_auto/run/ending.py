@@ -1,0 +1,153 @@
+"""Stores what stays of a run whose script has ended: its final checkpoint and its outputs."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import io
+import os
+import sys
+from collections.abc import Sequence
+from typing import NoReturn
+
+from seamark._auto.record import directory, finished
+from seamark._auto.record.events import Note, RunRecord, only
+from seamark._auto.sync import compile_cache, lists
+from seamark._auto.sync.of_run import Travel
+from seamark._base.exceptions import ABORT_EXIT_CODE
+from seamark._objects.archive import Archive
+from seamark._objects.locations import store_at
+from seamark._worker.connection.notices import abort_job, report_found, tell_user
+from seamark.checkpointing.saving import writing
+
+ENDED = "script has ended"
+"""The name of the `Note` of a rank that has begun to store the end of the run."""
+BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+
+
+class Ending:
+    """The end of this process's run.
+
+    Attributes:
+        is_kept: whether the finished run stays.
+        final_directories: where the final states of custom loops go.
+        dead_ends: the numbers of the training loops from whose final states no other run can continue.
+    """
+
+    def __init__(self, *, is_kept: bool = False) -> None:
+        self.is_kept, self._step, self._error = is_kept, 0, ""
+        self.final_directories: list[str] = []
+        self.dead_ends: set[int] = set()
+
+    def final_directory(self, run: str, number: int) -> str:
+        """Returns the directory for the final state of the custom loop ``number`` of the run in ``run``."""
+        self.final_directories.append(path := f"{run}/final-{number + 1}")
+        return path
+
+    def note_final_state(self, step: int, error: str = "") -> None:
+        """Notes the last step of a training loop, and why its state could not be saved."""
+        self._step, self._error = step, self._error or error
+
+    def write_final_state(self) -> None:
+        """Writes this rank's part of the state that a trainer has kept in memory since its last step."""
+        # Imported only here: a run is opened before the script imports torch.
+        from seamark._engine.final_state import write_postponed
+
+        self.note_final_state(self._step, write_postponed())
+
+    def store_own_part(self, run: str, record: RunRecord, travel: Travel | None) -> None:
+        """Stores this rank's final state, and the outputs of its host if it is the last rank there."""
+        if travel and travel.is_on:
+            _flush_files()
+        record.add(Note(ENDED), uploads=False)
+        self.write_final_state()
+        if self._error and store_at(run):
+            _fail(f"its final checkpoint is not saved: {self._error}")
+        if self._error:
+            # A disk that suffices for the script's own files must suffice for the job.
+            tell_user(f"the run has finished, but its final checkpoint is not saved: {self._error}")
+        ended = [
+            each for each in only(Note, record.read(only_host=True)) if each.name == ENDED and record.is_present(each)
+        ]
+        if travel and travel.order.hosts > 1 and len(ended) >= len(travel.local_ranks):
+            try:
+                self._send_outputs(travel)
+            except OSError as error:
+                _fail(f"its last upload has failed: {error}")
+
+    def keep(self, run: str, states: Sequence[str], travel: Travel | None) -> bool:
+        """Marks the run as finished, and deletes what only served to resume it. Call it in the job's last rank.
+
+        Returns False if a directory has no room for the mark, so that the run has to be removed.
+        """
+        try:
+            self._send_outputs(travel)
+            for store in filter(None, map(store_at, states)):
+                Archive(store).check_owner()
+            # The next run of a trainer must not find this state in its output directory.
+            for path in (*(state for state in states if not f"{state}/".startswith(f"{run}/")), run):
+                if directory.exists(path):
+                    finished.mark(path)
+        except OSError as error:
+            # Two ranks can both find that they are the last.
+            with contextlib.suppress(OSError):
+                if finished.is_finished(run):
+                    return True
+            if _is_upload(run, travel):
+                _fail(f"its last upload has failed: {error}")
+            tell_user(f"the run has finished, but can't be kept: {error}")
+            return False
+        with contextlib.suppress(OSError), writing():
+            self._tidy(run, states)
+        return True
+
+    def _send_outputs(self, travel: Travel | None) -> None:
+        with writing():
+            warnings = travel.send_final(self._step) if travel else []
+        for warning in warnings:
+            tell_user(warning)
+
+    def _tidy(self, run: str, states: Sequence[str]) -> None:
+        # Imported only here: a run is opened before the script imports torch.
+        from seamark._engine.final_state import keep_only
+
+        step = None
+        for number, state in enumerate(states):
+            final = f"{run}/final-{number + 1}"
+            place = final if directory.saved_steps(final) else state
+            step = max(directory.saved_steps(place), default=None)
+            earlier = sorted(directory.saved_steps(state) - ({step} if place == state else set()))
+            to_continue = earlier[-1:] if number in self.dead_ends else []
+            if place != state:
+                keep_only(state, to_continue)
+                report_found(state, None)
+            if step is not None:
+                keep_only(place, [step, *(to_continue if place == state else ())])
+            report_found(place, step)
+        if step is None or step < self._step or not self._step:
+            kept = "no checkpoint" if step is None else f"the checkpoint of step {step}"
+            tell_user(f"the state after the last step was not saved, so the finished run has {kept}")
+        for shelf in lists.shelves_of(run):
+            shelf.keep_only_newest()
+        compile_cache.remove(run)
+
+
+def _is_upload(run: str, travel: Travel | None) -> bool:
+    """Whether the run's directory is meant to outlive this machine's files."""
+    return store_at(run) is not None or (travel is not None and travel.is_on)
+
+
+def _flush_files() -> None:
+    """Writes the buffers of the files that the script has left open, as Python would do a moment later."""
+    for file in [each for each in gc.get_objects() if type(each) in BUFFERED_FILES]:
+        with contextlib.suppress(OSError, ValueError, RuntimeError):
+            file.flush()
+
+
+def _fail(why: str) -> NoReturn:
+    abort_job(f"the script has ended, but {why}. The same command resumes the run, and stores its end")
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    # Python is exiting, and an exception would not change the exit code any more.
+    os._exit(ABORT_EXIT_CODE)

@@ -1,0 +1,513 @@
+"""The run of this process: its directory and its record, from the start of the script to its exit."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from seamark._auto.files.edits import NAMED, Edits
+from seamark._auto.files.journal import Journal, ancestors
+from seamark._auto.files.outputs import RESUMED, Outputs
+from seamark._auto.record import directory, finished, names
+from seamark._auto.record.events import (
+    PARENT,
+    UPDATED,
+    DamagedRecord,
+    Event,
+    Note,
+    RunRecord,
+    Stage,
+    TrainingStarted,
+    Wrote,
+    only,
+)
+from seamark._auto.record.fingerprint import ARGUMENTS, Sources
+from seamark._auto.record.parent import DEAD_END, Parent, find_parent
+from seamark._auto.record.stored_records import has_peers
+from seamark._auto.run.ending import ENDED, Ending
+from seamark._auto.sync.from_parent import restore_outputs_of
+from seamark._auto.sync.of_run import TRAVELS, Travel
+from seamark._base import urls
+from seamark._base.environment import (
+    AUTO_RESUME,
+    CHECKPOINT_DIR,
+    COPY_OUTPUTS,
+    FROM_SCRATCH,
+    LOOPS_DIRECTORY,
+    PARENT_PROGRAM,
+    PARENT_STEP,
+    RESUME_FROM,
+    RESUME_STEP,
+    SAME_RUN,
+    switch_in,
+)
+from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._objects.locations import any_store
+from seamark._objects.store import StoreError
+from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
+from seamark._worker.host import launched
+from seamark._worker.stops import preemption, script_handlers
+from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
+
+KEY = "seamark/run"
+EXIT_PATIENCE = 5.0
+UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
+"""The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
+PLACE = "directory of the run"
+"""The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
+KILLS = "kills with a leak"
+"""The name of the note that has the fields of ``leaks.Kills``."""
+
+
+class ScriptRun:
+    """The run that this process's script belongs to. Without ``--auto-resume``, it is never opened and records nothing.
+
+    Attributes:
+        pid: the process that runs the script, or 0 until the run is opened.
+        directory: the directory with the run record and the states of custom loops.
+        saved: the training loops of earlier attempts, in order.
+        trainings: the training loops that this process has reached.
+        notes: the values that earlier attempts have recorded, by name.
+        has_state: whether a snapshot or checkpoint is expected to exist.
+        is_repeated: whether this process continues an earlier attempt.
+        is_in_custom_loop: whether a custom loop is currently training.
+        travel: restores and sends the outputs; None in a process that is no rank.
+        ending: stores what stays of the run when the script has ended.
+        is_refused: whether the job was aborted before its script ran.
+        parent: the run from whose checkpoint this one has started, if any.
+        edits: compares the script and its configuration with those of earlier starts.
+    """
+
+    def __init__(self) -> None:
+        self.pid, self.directory, self.identity, self.seed, self.command = 0, "", "", "", 0
+        self.record, self.sources = RunRecord({}), Sources()
+        self.outputs = Outputs(self.record, [], hides=False)
+        self.saved: list[TrainingStarted] = []
+        self.trainings: list[TrainingStarted] = []
+        self.notes: dict[str, Any] = {}
+        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
+        self._keeps_state = self._has_running_trainer = False
+        self._cancel_save: Callable[[], None] = lambda: None
+        """Cancels a background write, which would recreate the removed directory."""
+        self._argv: Sequence[str] = ()
+        self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
+        self._store: Any = None
+        self.travel: Travel | None = None
+        self.ending = Ending()
+        self.parent: Parent | None = None
+        self._from_parent: list[Event] | None = None
+        """The events from the parent's record, until this run's record has them."""
+        self.edits = Edits([], self.sources, self.outputs.journal)
+
+    # --- the start -----------------------------------------------------------------------------------------
+
+    def open(self, command: Sequence[str]) -> None:
+        """Identifies the run of ``command``, and reads its record.
+
+        Call it before the script, which may change its arguments and its working directory.
+        """
+        if not self.pid:
+            # Registered first, it runs after the functions with which the script's loggers close their files.
+            atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
+            atexit.register(self.note_own_exit)
+        self.pid, self._argv, self._set, self.sources = os.getpid(), list(command), -1, Sources()
+        # A script that starts its own ranks has no rank yet, or is the only worker.
+        self._may_start_ranks = (
+            os.environ.get("WORLD_SIZE", "1") == "1" and "--multiprocessing-fork" not in sys.orig_argv
+        )
+        self.command = names.pattern_of(" ".join(command[1:]))
+        self.sources.checksums[ARGUMENTS] = names.checksum(
+            names.identity_of([names.STAMP.sub("", word) for word in command], {})
+        )
+        if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
+            # What the user has typed counts, because a shell script may give its ranks other arguments each time.
+            both = names.identity_of(command, os.environ)
+            both += f" {names.DIRECTORY}-{launched.checksum_of(command):08x}" * (RESUME_FROM not in os.environ)
+            os.environ[LOOPS_DIRECTORY] = os.path.join(urls.real(os.environ.get(CHECKPOINT_DIR, "")), both)
+        parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
+        self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
+        self.ending = Ending(is_kept=finished.is_kept(os.environ))
+        roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
+        self.record = RunRecord(roots | {".": os.getcwd()})
+        if command[0] != "seamark.program":
+            os.environ[PARENT_PROGRAM] = launched.program_of(command)
+        self.find_place()
+
+    def find_place(self) -> None:
+        """Finds the run directory and reads its record.
+
+        A process started by a launcher may learn which set of ranks it belongs to only from its process group.
+        """
+        if not self.trainings and self._set != (number := launched.set_number()):
+            self._set = number
+            try:
+                self._read(number)
+            except (RestartAbort, StoreError) as error:
+                self._keeps_state = self.is_refused = True
+                abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
+                abort_job(abort.reason)
+                raise abort from None
+        self.record.rank = launched.own_rank()
+
+    def _read(self, number: int) -> None:
+        ending = f"-{number}-{launched.checksum_of(self._argv):08x}" * (number > 1)
+        name, old_name = (path + ending for path in self._paths)
+        old_name += "-1" * os.path.isdir(f"{old_name}-1")
+        memory, program = launched.job_memory() if number else None, launched.program_of(self._argv)
+        area = f"{launched.RECORD}{number} {ending}"
+        self.record = record = RunRecord(self.record.roots, program, memory, area)
+        in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
+        discards = FROM_SCRATCH in os.environ and not in_memory
+        noted = (note.value for note in only(Note, record.read()) if note.name == PLACE)
+        continued = next((os.path.join(os.path.dirname(name), each) for each in noted), "")
+        self.identity, found = os.path.basename(name), ""
+        if number:
+            has_old_name, first = old_name != name, name
+            name = directory.in_store(name, continued)
+            old_name = old_name if has_old_name and name == first else name
+            found = directory.find(name, old_name, record, self.sources, discards=discards, continued=continued)
+        self.directory, record.places = found or name, [found] * bool(found)
+        events = [*(record.read_index(found) if found else ()), *record.read()]
+        trainings = only(TrainingStarted, events)
+        if (
+            found
+            and not trainings
+            and directory.saved_at(found)
+            and any(name.endswith("-1") for name in any_store(found).listing().folders)
+        ):
+            raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
+        earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
+        self.travel = Travel(record, area, number) if number and os.environ.get(CHECKPOINT_DIR) else None
+        states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
+        if self.travel and any(note.name == TRAVELS for note in only(Note, earlier)):
+            self.travel.restore(self.directory, [states[each] for each in sorted(states)], self._argv)
+        inherited = self._inherit(events, number) if number else []
+        if self.parent and not in_memory and not any(map(directory.saved_at, states.values())):
+            self._restore_outputs_of(self.parent)
+        seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)
+        self.seed = next(seeds, os.environ.get(AUTO_RESUME, ""))
+        self._prepare_replay([*inherited, *earlier], is_in_memory=bool(in_memory))
+        self.outputs.is_on = number > 0
+        if self.travel:
+            self.outputs.before_write = self._restore_directory
+        if states and all(each.job != record.job for each in trainings):
+            self._check_outputs(max(event.at for event in earlier if event.job != record.job))
+        self.outputs.before_script()
+
+    def _inherit(self, events: list[Event], number: int) -> list[Event]:
+        """Finds the parent of a run with ``--resume-from``. Returns the events that count as earlier attempts."""
+        self.parent, self._from_parent = Parent.noted_in(events), None
+        if self.parent is None and (location := os.environ.get(RESUME_FROM)):
+            step = int(os.environ[PARENT_STEP]) if PARENT_STEP in os.environ else None
+            parent, from_parent = find_parent(location, step, self.identity, self.record)
+            if launched.is_below_launcher() and parent.set_number != number:
+                return []
+            if not launched.own_rank() and directory.is_in_use(parent.run):
+                raise RestartAbort(f"--resume-from: a job is still training the run in {parent.run}: stop it first")
+            self.parent, self._from_parent = parent, from_parent
+        run = self.record.portable(self.directory)
+        return [*self.parent.trainings(run), *(self._from_parent or ())] if self.parent else []
+
+    def _restore_outputs_of(self, parent: Parent) -> None:
+        if switch_in(os.environ, COPY_OUTPUTS) is not False:
+            try:
+                with self.record.locked():
+                    restored = restore_outputs_of(parent.run, self.record.roots["."])
+                if self.travel and restored:
+                    self.travel.adopt(self.directory, restored)
+            except OSError as error:
+                raise RestartAbort(f"the files of the parent can't be restored: {error}") from None
+
+    def record_parent(self) -> None:
+        """Adds the parent to the record, so that a later job needs none of its files but the checkpoint."""
+        if self._from_parent is not None:
+            self.record.append(self._from_parent)
+            self.note(PARENT, msgspec.to_builtins(self.parent))
+            self._from_parent = None
+
+    def _restore_directory(self, path: str) -> None:
+        assert self.travel is not None
+        try:
+            self.travel.before_write(path)
+        except (RestartAbort, StoreError) as error:
+            abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
+            abort_job(abort.reason)
+            raise abort from None
+
+    def _check_outputs(self, last_event: float) -> None:
+        """Raises RestartAbort if another job has overwritten this run's outputs."""
+        first = self.outputs.journal.first
+        since = max(last_event, directory.saved_at(self.record.absolute(self.saved[-1].directory)))
+        changed = list(self.outputs.seals.broken(first, since))
+        numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
+        is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
+        text = (
+            f"since this run has stopped, something else has rewritten {some([*map(os.path.relpath, changed)], ', ')}"
+        )
+        if is_taken and not os.environ.get(SAME_RUN):
+            raise RestartAbort(
+                f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
+                f"{SAME_RUN}=1 if that is harmless. To start again, use --from-scratch"
+            )
+        if changed:
+            tell_user(text)
+        journal = self.outputs.journal
+        written = [path for path in first if journal.is_changed_after(path, 0) and first[path].rank == 0]
+        is_told_later = self.travel is not None and self.travel.has_arrived
+        is_lost = written and self.has_state and not is_told_later and not any(map(os.path.lexists, written))
+        if is_lost and not launched.own_rank():
+            tell_user(
+                "the run resumes without the files that its script has written on an earlier machine: "
+                f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, write them to persistent storage"
+            )
+
+    def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
+        trainings, record = only(TrainingStarted, earlier), self.record
+        self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
+        self.notes = {note.name: note.value for note in only(Note, earlier)}
+        # A new host gets the snapshots of the others.
+        is_in_memory |= has_peers() and any(each.job == record.job for each in trainings)
+        self.has_state = hides = is_in_memory or not trainings or self.parent is not None
+        if not hides:
+            saved_at = max(directory.saved_at(record.absolute(each.directory)) for each in self.saved)
+            own = (
+                record.absolute(each.path)
+                for each in only(Wrote, earlier)
+                if each.kind == "checkpoint" and each.stage.is_training
+            )
+            newest = max(map(os.path.getmtime, filter(os.path.exists, own)), default=0.0)
+            self.has_state = saved_at > 0
+            prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
+            hides = newest <= saved_at or (self.has_state and not prefers_newer)
+        if self.notes.get(UNPROTECTED):
+            # Only the script's own checkpoints have the progress.
+            earlier, hides = earlier if trainings else [], False
+        self.outputs = Outputs(record, earlier, hides=hides, parent=self.parent)
+        self.is_repeated = bool(earlier)
+        known = [each.fingerprint for each in (*(self.parent.loops if self.parent else ()), *trainings)]
+        self.edits = Edits([*filter(None, known)], self.sources, self.outputs.journal)
+        self.outputs.show(set(map(record.absolute, self.notes.get(NAMED, ()))))
+
+    def follow_fork(self) -> None:
+        """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
+        self.pid, self.outputs.links, self._may_start_ranks = os.getpid(), {}, False
+
+    def add_source(self, path: str, content: bytes) -> None:
+        """Notes a source or configuration file for the fingerprint."""
+        if launched.TEMPORARY_SCRIPT.fullmatch(os.path.basename(path)):
+            return
+        self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
+        if self.outputs.is_replaying:
+            self.outputs.show(self.edits.after_source())
+
+    def before_read(self, path: str) -> None:
+        """Notes that setup code is about to open ``path``, which is not hidden if an edit names it."""
+        if self.outputs.is_replaying and not self.outputs.stage:
+            self.outputs.show(self.edits.before_open(path))
+
+    def offer(self, store: Any, ranks: int) -> None:
+        """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
+        self.find_place()
+        if self.saved:
+            store.set(KEY, msgspec.json.encode([(each.number, each.loop) for each in self.saved]))
+        if store.add(f"{KEY}/ranks", 1) == ranks:
+            store.set(f"{KEY}/complete", "")
+        self._store = store
+
+    def agree(self) -> None:
+        """Adopts the saved training loops published by `offer`, so that all ranks resume in the same loops."""
+        if store := self._store:
+            self._store = None
+            store.wait([f"{KEY}/complete"])
+            if store.check([KEY]):
+                known = msgspec.json.decode(store.get(KEY), type=list[tuple[int, tuple[str, int]]])
+                self.saved = self.saved[: len(known)] + [
+                    TrainingStarted(*each, "") for each in known[len(self.saved) :]
+                ]
+
+    @property
+    def saved_loops(self) -> list[tuple[str, int]]:
+        """``TrainingStarted.loop`` of the saved custom loops."""
+        return [each.loop for each in self.saved if each.loop[0]]
+
+    # --- the trainings -------------------------------------------------------------------------------------
+
+    def note(self, name: str, value: Any = True) -> None:
+        """Records a named value for later attempts, unless it is unchanged."""
+        if self.pid == os.getpid() and self.notes.get(name) != value:
+            self.notes[name] = value
+            self.record.add(Note(name, value))
+
+    def begin_training(self, *, is_custom_loop: bool = False) -> None:
+        """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
+        self.is_in_custom_loop = is_custom_loop
+        self.note(UPDATED)
+        self.outputs.enter(Stage.training(self.outputs.stage.finished_loops))
+        if not self.saved:
+            self.outputs.start_over()
+
+    def add_training(self, training: TrainingStarted, directory: str) -> None:
+        """Adds a training loop that this process has reached. ``directory`` is the run's directory on rank 0."""
+        self.directory = directory
+        if self.pid and not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
+            self.record.add(Note(PLACE, os.path.basename(directory)), uploads=False)
+        if self.pid:
+            self.trainings.append(training)
+
+    def cancel_at_exit(self, cancel_save: Callable[[], None]) -> None:
+        """Has the background write of the latest training loop cancelled before the finished run is removed."""
+        self._cancel_save = cancel_save
+
+    def note_dead_end(self, step: int) -> None:
+        """Records that no other run can continue from the final state of the latest training loop, of ``step``."""
+        self.note(f"{DEAD_END} {self.trainings[-1].number}", step)
+
+    def end_training(self) -> None:
+        """Switches to the setup after a training loop. Call it however the loop exits."""
+        self.is_in_custom_loop = False
+        self.outputs.enter(Stage.setup(len(self.trainings)))
+
+    def note_trainers(self, *, have_ended: bool) -> None:
+        """Records whether all trainers of this process have reached their last step."""
+        self._has_running_trainer = not have_ended
+
+    def leave_unprotected(self) -> None:
+        """Records that the script trains without the snapshots of ``--auto-resume``."""
+        if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved) and not is_job_interrupted():
+            self.note(UNPROTECTED)
+            self.outputs.start_over(is_protected=False)
+
+    # --- the end -------------------------------------------------------------------------------------------
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the saved state must be kept when this process exits."""
+        return self._keeps_state or self._has_running_trainer
+
+    def keep_state(self) -> None:
+        """Records that the script has failed or was interrupted, so that the run is not finished."""
+        self._keeps_state = True
+
+    def exit_code(self) -> int:
+        """Returns the exit code for a script that ended without an error. It is 0 only if the run has finished."""
+        if self.pid != os.getpid() or not (self.saved or self.trainings):
+            return 0
+        number = signal.SIGTERM if preemption.has_sigterm() else script_handlers.stop_request()
+        if number == signal.SIGTERM:
+            self._keeps_state = True
+            return preemption.EXIT_CODE
+        if number:
+            why = f"the script has stopped after {signal.Signals(number).name}. The same command resumes the run"
+        elif has_quit_debugger():
+            why = f"{QUIT_REASON}. The same command resumes the run"
+        elif self._has_missed_state():
+            why = (
+                "the script has ended before it reached the saved step. Its output may say why. If code at the start "
+                "of an epoch decides when to stop, move that code to the end of the epoch: on resume, it runs again "
+                f"with later weights. The state stays in {self.directory}: use --from-scratch to start again"
+            )
+        else:
+            return 0
+        self._keeps_state = True
+        if not is_job_interrupted():
+            abort_job(f"the run has not finished: {why}")
+        return ABORT_EXIT_CODE
+
+    def _has_missed_state(self) -> bool:
+        if not self.saved or not self.has_state or self.notes.get(UNPROTECTED) or self._present(RESUMED):
+            return False
+        # A shell script may also call this program for another purpose.
+        is_same = self.trainings or self.saved[-1].command == self.command or not launched.is_below_launcher()
+        return bool(is_same) and self.outputs.is_replaying
+
+    def note_own_exit(self) -> None:
+        """Records that this process was not killed, if ``leaks`` wants to know that, and completes the record."""
+        if self.notes.get(KILLS):
+            self.note(KILLS, value=False)
+        if self.pid == os.getpid() and preemption.has_sigterm():
+            # The step after the last save may have created files, which the next job has to hide.
+            self.record.wait_for_uploads()
+
+    @property
+    def _has_finished(self) -> bool:
+        is_stopped = self.is_in_custom_loop or preemption.has_sigterm() or is_job_interrupted()
+        return self.pid == os.getpid() and not self.is_unfinished and not is_stopped
+
+    def end_script(self) -> None:
+        """Writes the final state of a run that stays. Call it before Python exits, when no thread can be started."""
+        if self._has_finished and self.trainings and self.ending.is_kept:
+            if self.travel:
+                self.travel.has_ended = True
+            self.ending.write_final_state()
+
+    def finish(self) -> None:
+        """Cleans up a finished run at exit.
+
+        The last rank marks the run as finished, or removes it. Either way, the same command then trains from scratch.
+        """
+        if not self._has_finished:
+            return
+        self._keeps_state, self.outputs.is_on = True, False
+        if self.travel:
+            self.travel.has_ended = True
+        # The shell script that has chosen a name may go on to use it.
+        named = {os.path.abspath(word.rpartition("=")[2]) for word in self._argv[1:]}
+        named |= {parent for path in named for parent in ancestors(path)}
+        links = [path for path in self.outputs.links if path not in named]
+        for link in links:
+            print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
+        if not self.trainings:
+            self.remove_links(links)
+            return
+        self.outputs.finish(is_last_rank=False)
+        self._cancel_save()
+        if self.ending.is_kept:
+            self.ending.store_own_part(self.directory, self.record, self.travel)
+        self.record.wait_for_uploads()
+        self.record.add(Note(FINISHED, links), uploads=False)
+        if has_peers():
+            self.record.flush(syncs=True)
+        # In Lightning, rank 0 has started the others, and they may be killed when it exits.
+        end = time.monotonic() + EXIT_PATIENCE
+        while len(done := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
+            if not self._may_start_ranks:
+                return
+            if len(self._present(ENDED)) > len(done):
+                # That rank is uploading, and ends the job if that fails.
+                end = time.monotonic() + EXIT_PATIENCE
+            if time.monotonic() > end:
+                break
+            time.sleep(0.05)
+        self.outputs.finish(is_last_rank=True)
+        earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
+        self.remove_links([*earlier, *(path for note in done for path in note.value)])
+        states = [self.record.absolute(each.directory) for each in self.trainings]
+        self.ending.dead_ends = {each.number for each in self.trainings if f"{DEAD_END} {each.number}" in self.notes}
+        if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
+            return
+        for path in states if directory.remove_finished(self.directory, states) else ():
+            report_found(path, None)
+
+    def remove_links(self, links: Iterable[str]) -> None:
+        """Removes Seamark's symlinks, and the directories that the script created only to hold them."""
+        for link in filter(os.path.islink, links):
+            with contextlib.suppress(OSError):
+                os.unlink(link)
+                made = Journal(self.record.read(only_host=True), self.record.absolute).first
+                for parent in filter(made.__contains__, ancestors(link)):
+                    os.rmdir(parent)
+
+    def _present(self, name: str) -> list[Note]:
+        return [note for note in only(Note, self.record.read()) if note.name == name and self.record.is_present(note)]
+
+
+RUN = ScriptRun()

@@ -1,0 +1,79 @@
+"""Sends a host's outputs from outside of the ranks.
+
+The *courier* is a process beside the host's first rank, so that looking at many files takes no time from that rank's
+interpreter. It reads an order and a step from each line of its stdin, which is a socket, and answers with a line that
+has what to tell the user. It has the low priority of the thread that writes the checkpoints, which starts it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import queue
+import sys
+import threading
+
+import msgspec
+
+from seamark._auto.sync import disks, lists
+from seamark._auto.sync.compile_cache import CompileCache
+from seamark._auto.sync.sending import OutputOrder, Sender
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import HostMemory, host_memory
+
+NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
+
+
+def send_last(memory: HostMemory, order: bytes, step: int) -> None:
+    """Sends the outputs for an emergency checkpoint. ``_storage.last_save_outputs`` looks this function up by name."""
+    os.environ.update((decoded := lists.decoded(order, OutputOrder)).environ)
+    for warning in _send(Sender(memory), decoded, step, hurries=True):
+        tell_user(warning)
+    for warning in _send_compile_cache(memory, decoded):
+        tell_user(warning)
+
+
+def _send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> list[str]:
+    try:
+        return sender.send(order, step, hurries=hurries) if order.sends_outputs else []
+    except OSError as error:
+        return [f"{NOT_SAVED}: {error}"]
+
+
+def _send_compile_cache(memory: HostMemory, order: OutputOrder) -> list[str]:
+    def open_files() -> set[str]:
+        found = disks.writers(order.seed, order.keeper)
+        return found.own | found.others
+
+    try:
+        if order.sends_compile_cache:
+            CompileCache(memory, order.number).send(order.directory, open_files, order.check_owner)
+    except Exception as error:  # no problem with a cache may cost the outputs or the checkpoint
+        return [f"the compile cache is not saved with the checkpoint, so a new machine may compile again: {error}"]
+    return []
+
+
+def main() -> None:
+    """Runs the courier, which ends with its rank, even amid an upload."""
+    memory, requests = host_memory(), queue.Queue[bytes](1)
+    assert memory is not None
+
+    def read_requests() -> None:
+        # Python could not exit after an error while this thread holds the lock of sys.stdin.
+        with contextlib.suppress(OSError), open(sys.stdin.fileno(), "rb", closefd=False) as lines:
+            for line in lines:
+                requests.put(line)
+        os._exit(0)
+
+    threading.Thread(target=read_requests, daemon=True).start()
+    sender = Sender(memory)
+    while True:
+        fields, step, hurries = json.loads(requests.get())
+        order = msgspec.convert(fields, OutputOrder)
+        warnings = _send(sender, order, step, hurries=hurries) + _send_compile_cache(memory, order)
+        os.write(0, json.dumps(warnings).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,119 @@
+"""Asks Linux which disk a directory is on, and which processes are writing which files."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import socket
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+from seamark._base.disk_space import nearest_existing
+from seamark._base.environment import AUTO_RESUME
+from seamark._base.proc import stat_fields
+from seamark._objects.mount import DRIVERS
+from seamark._worker.host.host_memory import MEMFD_NAME
+
+NETWORK = re.compile(r"nfs|lustre|gpfs|beegfs|ceph|cifs|smb|gluster|wekafs|panfs|juicefs|sshfs|daos")
+AT_FDCWD, STATX_BTIME, BTIME_OFFSET = -100, 0x800, 80
+
+
+class Disk(NamedTuple):
+    """Where a directory is.
+
+    Attributes:
+        mount: the mount point of its file system.
+        is_shared: whether that is a network file system, which outlives the machine.
+        identity: stays the same after a reboot, and differs for a directory that was made again under the same name.
+    """
+
+    mount: str
+    is_shared: bool
+    identity: str
+
+
+def mount_of(path: str, mounts: str) -> tuple[str, str]:
+    """Returns the mount point of a real path, given /proc/self/mounts, and its source if that is on the network."""
+    found = "", ""
+    for source, place, kind, *_ in (line.split(" ") for line in mounts.splitlines()):
+        place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place).rstrip("/")
+        if f"{path}/".startswith(f"{place}/") and len(place) >= len(found[0]):
+            is_shared = NETWORK.search(kind) or DRIVERS.search(source if kind == "fuse" else kind)
+            found = place, source if is_shared else ""
+    return found
+
+
+def disk_of(directory: str) -> Disk:
+    """Finds out where ``directory`` is, or would be if it were created."""
+    mounts, inode = "", 0
+    with contextlib.suppress(OSError):
+        mounts = os.fsdecode(Path("/proc/self/mounts").read_bytes())
+    mount, source = mount_of(os.path.realpath(nearest_existing(directory)), mounts)
+    with contextlib.suppress(OSError):
+        inode = os.stat(directory).st_ino
+    return Disk(mount, bool(source), f"{source or socket.gethostname()} {inode} {_birth(directory)}")
+
+
+def boot_id() -> str:
+    """Returns a text that tells this run of this machine's kernel from all others."""
+    with contextlib.suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""
+
+
+def _birth(path: str) -> str:
+    status = ctypes.create_string_buffer(256)
+    with contextlib.suppress(AttributeError):  # an old C library
+        if not ctypes.CDLL(None).statx(AT_FDCWD, os.fsencode(path), 0, STATX_BTIME, status):
+            return "{}.{}".format(*struct.unpack_from("qI", status, BTIME_OFFSET))
+    return ""
+
+
+class HostWriters(NamedTuple):
+    """The files that this user's processes have open for writing.
+
+    Attributes:
+        own, others: those of the job's processes, and those of all other processes.
+        other_jobs: the working directories of the processes of other Seamark jobs.
+    """
+
+    own: set[str]
+    others: set[str]
+    other_jobs: set[str]
+
+
+def writers(seed: str, keeper: int) -> HostWriters:
+    """Looks at all processes. The job's are those below ``keeper``, and those that have ``seed`` in `AUTO_RESUME`."""
+    found, seeds = HostWriters(set(), set(), set()), {0: b"", keeper: seed.encode()}
+
+    def seed_of(pid: int) -> bytes:
+        if pid not in seeds:
+            seeds[pid] = b""
+            with contextlib.suppress(OSError):
+                own = re.search(
+                    rb"(?:^|\0)%s=([^\0]+)" % AUTO_RESUME.encode(), Path(f"/proc/{pid}/environ").read_bytes()
+                )
+                seeds[pid] = own[1] if own else seed_of(int(stat_fields(f"/proc/{pid}/stat")[1]))
+        return seeds[pid]
+
+    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+        if paths := _written_by(pid):
+            (found.own if seed_of(pid) == seed.encode() else found.others).update(paths)
+            if seed_of(pid) not in (b"", seed.encode()) and any(MEMFD_NAME in path for path in paths):
+                with contextlib.suppress(OSError):
+                    found.other_jobs.add(os.readlink(f"/proc/{pid}/cwd"))
+    return found
+
+
+def _written_by(pid: int) -> set[str]:
+    paths = set()
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                # The link's mode is the descriptor's.
+                if entry.stat(follow_symlinks=False).st_mode & 0o200 and (path := os.readlink(entry))[0] == "/":
+                    paths.add(path)
+    return paths

@@ -1,0 +1,155 @@
+"""Has each host's courier send the outputs when the engine writes a checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from seamark._auto.sync import courier, disks, lists
+from seamark._auto.sync.of_run import Travel
+from seamark._base.environment import MEMORY_FD, VERIFY_RUN, WORKER
+from seamark._engine.training_run import TrainingRun
+from seamark._objects.bucket import SIGNALS, has_input
+from seamark._torch.group import default_store, gather, own_rank, world_size
+from seamark._worker.connection.notices import some, tell_user
+
+LOOK_EVERY = 0.05
+MEMORY_IN_COURIER = 3
+
+_couriers: list[tuple[int, socket.socket]] = []
+"""The process id of this process's courier and the connection to it, if it has one."""
+
+
+def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: list[str], states: list[str]) -> bool:
+    """Lets the outputs travel with the checkpoints of ``run``, if a host has any ``directories``. It is collective.
+
+    The compile cache goes the same way, even if no outputs do.
+
+    Args:
+        host: is equal in the ranks of one host.
+        states: the state directory of each training loop so far.
+
+    Returns:
+        Whether the outputs travel.
+    """
+    own = {path: _shared_identity(path) for path in directories}
+    is_new = bool(run.step_of_files) or run.call.state_source == "other host"
+    order, answers = travel.order, gather((host, list(own.values()), is_new, travel.order.sends_compile_cache))
+    told = [(other, identities) for other, identities, *_ in answers]
+    hosts = list(dict.fromkeys(other for other, _ in told))
+    travel.is_on = order.sends_outputs = any(identities for _, identities in told)
+    travel.local_ranks = [rank for rank, (other, _) in enumerate(told) if other == host]
+    if not travel.is_on and not any(sends_cache for *_, sends_cache in answers):
+        return False
+    order.host, order.hosts, order.states, order.job = hosts.index(host), len(hosts), states, run.training.job
+    earlier = {each for other, identities in told if hosts.index(other) < order.host for each in identities}
+    order.elsewhere = [path for path, identity in own.items() if identity in earlier]
+    sender = Dispatch(travel, leads=own_rank() == travel.local_ranks[0])
+    # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
+    if run.may_go_back:
+        # The end of a host may have cut the last upload short, and no stored list knows its successor's disk.
+        soon = travel.is_on and any(is_new for _, _, is_new, _ in answers)
+        run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
+    if travel.is_on and own_rank() == 0 and not travel.description:
+        places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
+        travel.description = (
+            f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} "
+            "(--exclude-output, --no-copy-outputs)"
+        )
+    return travel.is_on
+
+
+def _shared_identity(path: str) -> str:
+    """Returns a text that is equal on the hosts that share a directory."""
+    disk = disks.disk_of(path)
+    return disk.identity if disk.is_shared else f"{disks.boot_id()} {disk.identity} {path}"
+
+
+class Dispatch:
+    """The engine's ``OutputSender``. ``leads`` is set in the first rank of each host, which has the courier."""
+
+    def __init__(self, travel: Travel, *, leads: bool) -> None:
+        self._travel, self.leads, self._last_key = travel, leads, ""
+        self._store = default_store() if world_size() > 1 else None
+
+    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> None:
+        """Returns when this host's outputs are stored, or the user has been told why they are not."""
+        if not self.leads or self._travel.has_ended:
+            return
+        self._travel.note_caches()
+        try:
+            connection = _couriers[0][1] if _couriers else _start_courier(self._travel)
+            connection.sendall(json.dumps([msgspec.to_builtins(self._travel.order), step, hurries]).encode() + b"\n")
+            while not has_input(connection, LOOK_EVERY):
+                if is_cancelled():
+                    _stop_courier()
+                    return
+            with connection.makefile("rb") as answers:
+                warnings = json.loads(answers.readline())
+        except (OSError, ValueError):
+            _stop_courier()
+            warnings = [f"{courier.NOT_SAVED}: the process that sends them has failed. The rank's log may say why"]
+        for warning in warnings:
+            tell_user(warning)
+
+    def meet(self, checkpoint: str, is_cancelled: Callable[[], bool], *, waits: bool) -> None:
+        """Reports that this rank's `send` has returned. With ``waits``, it returns when that of each host has."""
+        # The script may have destroyed its process group.
+        with contextlib.suppress(RuntimeError):
+            if self._store is None:
+                return
+            count = self._store.add(key := f"seamark/outputs/{checkpoint}", int(self.leads))
+            # A blocking wait would hold the store's connection, which the training loop needs too.
+            while waits and count < self._travel.order.hosts and not is_cancelled():
+                time.sleep(LOOK_EVERY)
+                count = self._store.add(key, 0)
+            if own_rank() == 0:
+                done, self._last_key = self._last_key, key
+                if done:
+                    self._store.delete_key(done)
+
+
+def _start_courier(travel: Travel) -> socket.socket:
+    own, other = socket.socketpair()
+    # The script may have set a default timeout.
+    own.settimeout(None)
+    other.settimeout(None)
+    environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)}
+    with other:
+        pid = os.posix_spawn(
+            sys.executable,
+            [sys.executable, "-P", "-m", courier.__name__],
+            environ | {MEMORY_FD: str(MEMORY_IN_COURIER)},
+            file_actions=[
+                (os.POSIX_SPAWN_DUP2, other.fileno(), 0),
+                (os.POSIX_SPAWN_DUP2, travel.ledger.descriptor, MEMORY_IN_COURIER),
+            ],
+            setsigmask=SIGNALS,
+        )
+    _couriers.append((pid, own))
+    return own
+
+
+def _stop_courier() -> None:
+    while _couriers:
+        pid, connection = _couriers.pop()
+        with connection, contextlib.suppress(OSError):
+            if os.waitpid(pid, os.WNOHANG) == (0, 0):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+
+
+def _leave_courier() -> None:
+    while _couriers:
+        _couriers.pop()[1].close()
+
+
+os.register_at_fork(after_in_child=_leave_courier)

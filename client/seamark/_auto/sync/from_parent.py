@@ -1,0 +1,49 @@
+"""Gives a run with ``--resume-from`` the stored outputs of its parent that this machine lacks."""
+
+from __future__ import annotations
+
+import os
+
+from seamark._auto.sync import lists, selection
+from seamark._auto.sync.arrival import own_place
+from seamark._auto.sync.lists import Shelf
+from seamark._auto.sync.unpacking import Unpacker
+from seamark._base import urls
+from seamark._objects.chunks import DamagedObject
+from seamark._worker.connection.notices import print_line, some, tell_user
+from seamark.checkpointing.saving import writing
+
+
+def restore_outputs_of(parent: str, working: str) -> list[str]:
+    """Restores the outputs of the run in ``parent`` below ``working``. Raises an OSError if a store or a disk fails.
+
+    Returns the files that were written, as lists of outputs name them.
+    """
+    (host, hosts), written, missing = own_place(os.environ), list[str](), list[str]()
+    with writing():
+        for other, name in lists.lists_for(parent, None).items():
+            if name is None or other % hosts != host:
+                continue
+            try:
+                entries = (shelf := Shelf(parent, other)).read(name).entries
+            except DamagedObject as error:
+                tell_user(f"{error}, and is not used")
+                continue
+            absent = {path: each for path, each in entries.items() if not os.path.lexists(os.path.join(working, path))}
+            wanted = {
+                path.removeprefix("./"): each
+                for path, each in absent.items()
+                if path.startswith("./") and not any(map(selection.is_forbidden, path.split("/")))
+            }
+            outcomes = Unpacker(shelf, working).unpack(wanted)
+            files = [path.removeprefix("./") for path, each in absent.items() if each.kind == "file"]
+            written += [f"./{path}" for path in files if outcomes.get(path) == "written"]
+            missing += [path for path in files if outcomes.get(path) != "written"]
+    if written:
+        print_line(f"restored {len(written):,} of the parent's files in {working}")
+    if missing:
+        tell_user(
+            f"these files of the parent are not restored: {some(missing, ', ')}. To get them, run seamark checkpoints "
+            f"download {urls.relative(parent)} DIRECTORY"
+        )
+    return written

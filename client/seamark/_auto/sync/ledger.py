@@ -1,0 +1,120 @@
+"""What a host knows of a run's outputs. It is kept in the job's memory, which outlives the ranks and the courier."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from seamark._auto.sync.lists import Moment, OutputEntry, Visit, decoded, encoded
+from seamark._auto.sync.selection import Period
+from seamark._worker.host.host_memory import HostMemory
+
+CLOCK_TICK = 0.02
+"""How many seconds the time of a file may lag behind the clock."""
+
+
+class Holdings(msgspec.Struct):
+    """The outputs that a host has sent or restored. The paths are as in an ``OutputList``.
+
+    Attributes:
+        directory: the run's directory.
+        entries: the outputs that are on this host.
+        signatures: for each of these, the result of `sending.signature` while it had the stored content.
+        unsent: the outputs that an earlier job has left on this disk, and that may differ from the stored ones.
+        absent: the outputs that were not restored, and stay in the lists.
+        roots, absent_roots: the directories that are searched for outputs, and those that were not restored.
+        foreign: the files that processes outside of the job were seen writing.
+        periods: when earlier jobs wrote outputs to this disk that they have not sent.
+        sent: the moment of the last complete list.
+    """
+
+    directory: str = ""
+    entries: dict[str, OutputEntry] = {}
+    signatures: dict[str, str] = {}
+    unsent: list[str] = []
+    absent: dict[str, OutputEntry] = {}
+    roots: list[str] = []
+    absent_roots: list[str] = []
+    foreign: set[str] = set()
+    periods: list[Period] = []
+    visits: list[Visit] = []
+    sent: Moment | None = None
+
+
+class Restored(msgspec.Struct):
+    """The result of restoring the outputs on a host. Each rank reads it when it resumes.
+
+    Attributes:
+        place: the host's index and the number of hosts for which they were restored.
+        moments: the moment of each restored list; None for a host that had none.
+        roots: the real paths of the directories in which the last job has not left its files.
+        waiting: the directories that the script has not named yet, each with the host whose list has it.
+        sizes: the size of each restored file.
+        missing, open, in_the_way: the files that were not stored, were being written, and were not replaced.
+        resumed_at: the moment of the first state that was restored afterwards.
+    """
+
+    place: tuple[int, int] | None = None
+    moments: list[Moment | None] = []
+    roots: list[str] = []
+    waiting: dict[str, int] = {}
+    sizes: dict[str, int] = {}
+    missing: list[str] = []
+    open: list[str] = []
+    in_the_way: list[str] = []
+    resumed_at: Moment | None = None
+
+
+def training_periods(marks: Sequence[tuple[int, bool, float]]) -> list[Period]:
+    """Returns when code after the setup has run, given each process's attempt, whether it trains, and since when."""
+    periods = []
+    for attempt in sorted({attempt for attempt, trains, _ in marks if trains}):
+        start = min(at for other, trains, at in marks if other == attempt and trains)
+        periods.append((start - CLOCK_TICK, min((at for other, _, at in marks if other > attempt), default=math.inf)))
+    return periods
+
+
+class Ledger:
+    """The areas of the job's memory for the outputs of the run that the set of ranks ``number`` trains."""
+
+    def __init__(self, memory: HostMemory, number: int) -> None:
+        self.memory = memory
+        names = ("held", "restored", "times")
+        self._holdings, self._restored, self._times = (memory.area(f"outputs {name} {number}") for name in names)
+
+    @property
+    def descriptor(self) -> int:
+        """The file descriptor of the job's memory."""
+        return self._holdings.fd
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keeps the host's other processes from sending or restoring outputs."""
+        with self._holdings.held():
+            yield
+
+    def holdings(self, directory: str) -> Holdings:
+        """Returns what the host has of the run in ``directory``."""
+        found = decoded(self._holdings.read_header(), Holdings)
+        return found if found.directory == directory else Holdings(directory)
+
+    def restored(self) -> Restored:
+        """Returns the result of the last restore."""
+        return decoded(self._restored.read_header(), Restored)
+
+    def keep(self, value: Holdings | Restored) -> None:
+        """Replaces the holdings or the result of the restore. Call it within `locked`."""
+        (self._holdings if isinstance(value, Holdings) else self._restored).write_header(encoded(value))
+
+    def mark(self, attempt: int, at: float, *, trains: bool) -> None:
+        """Notes when a process has begun its setup code, or its first training loop."""
+        with contextlib.suppress(OSError), self._times.locked():
+            self._times.append(b"%d %d %f\n" % (attempt, trains, at))
+
+    def marks(self) -> list[tuple[int, bool, float]]:
+        """Returns the arguments of all calls of `mark` on this host."""
+        lines = map(bytes.split, self._times.read_appended(0).splitlines())
+        return [(int(attempt), trains == b"1", float(at)) for attempt, trains, at in lines]

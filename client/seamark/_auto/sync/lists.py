@@ -1,0 +1,179 @@
+"""The stored format of a run's outputs.
+
+Each host has a folder ``outputs/host-N`` in the run's directory, to which no other host writes. It holds the host's
+lists, which are compressed JSON, and a folder ``data`` with the contents, as chunks that are named by their checksums.
+A list is written after its chunks, and deleted before them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import zlib
+from collections.abc import Iterable
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import msgspec
+import xxhash
+
+from seamark._auto.record.names import OUTPUTS
+from seamark._objects.chunks import DamagedObject
+from seamark._objects.locations import any_store
+from seamark._objects.store import StoreError
+
+DATA = "data"
+CHUNK_BYTES, IN_FLIGHT = 4 << 20, 12
+LIST, HOST = re.compile(r"list-(\d+)\.of-(\d+)\.training-(\d+)\.step-(\d+)"), re.compile(r"host-(\d+)")
+DIGEST = re.compile(r"[0-9a-f]{32}")
+
+Moment = tuple[int, int]
+"""A point in a run: the number of a training loop, and a step of it."""
+T = TypeVar("T")
+
+
+class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+    """A file, directory or symlink among the outputs.
+
+    Attributes:
+        mtime: the modification time in nanoseconds.
+        chunks: the checksums of the file's consecutive pieces of `CHUNK_BYTES`.
+        target: what a symlink points to.
+        is_open: whether the file was still being written when it was read.
+    """
+
+    kind: Literal["file", "directory", "link"]
+    mode: int
+    mtime: int
+    size: int = 0
+    chunks: tuple[str, ...] = ()
+    target: str = ""
+    is_open: bool = False
+
+
+class Visit(msgspec.Struct, array_like=True, frozen=True):
+    """A job's stay on a machine: when it began, and the ``Disk.identity`` of each directory with outputs."""
+
+    began: float
+    disks: dict[str, str]
+
+
+class OutputList(msgspec.Struct):
+    """The outputs of one host. A path below the working directory begins with ``./``, and any other is absolute.
+
+    Attributes:
+        at: when the host looked for its outputs.
+        boot: the boot id of its kernel.
+        roots: the directories that hold the entries.
+        missing: the files whose present contents are not stored. Their entries, if any, have earlier contents.
+        visits: the latest jobs of the run, oldest first.
+        tails: which bytes the run has appended to its logs, from ``Tails.export``.
+    """
+
+    format: int = 1
+    at: float = 0.0
+    boot: str = ""
+    roots: list[str] = []
+    entries: dict[str, OutputEntry] = {}
+    missing: list[str] = []
+    visits: list[Visit] = []
+    tails: list[str] = []
+
+    @property
+    def chunks(self) -> set[str]:
+        """The checksums of all contents."""
+        return {chunk for entry in self.entries.values() for chunk in entry.chunks}
+
+
+class ListName(NamedTuple):
+    """The name of a stored list. ``serial`` counts a host's lists, and ``hosts`` is the number of the job's hosts."""
+
+    serial: int
+    hosts: int
+    training: int
+    step: int
+
+    @property
+    def moment(self) -> Moment:
+        """The checkpoint that the list belongs to."""
+        return self.training, self.step
+
+    def __str__(self) -> str:
+        return f"list-{self.serial:06d}.of-{self.hosts}.training-{self.training}.step-{self.step}"
+
+
+def list_for(names: Iterable[ListName], moment: Moment | None) -> ListName | None:
+    """Chooses the list of the checkpoint at ``moment``, or else the last one before it. None chooses the newest."""
+    earlier = (name for name in names if moment is None or name.moment <= moment)
+    return max(earlier, key=lambda name: (name.moment == moment, name.serial), default=None)
+
+
+def digest_of(data: bytes | bytearray | memoryview) -> str:
+    """Returns the name of a chunk."""
+    return xxhash.xxh3_128_hexdigest(data)
+
+
+def encoded(value: msgspec.Struct) -> bytes:
+    """Serializes a structure. Unlike msgspec, the json module accepts file names that are not valid UTF-8."""
+    return json.dumps(msgspec.to_builtins(value), separators=(",", ":")).encode()
+
+
+def decoded(data: bytes, kind: type[T]) -> T:
+    """Undoes `encoded`. Empty data gives the defaults."""
+    fields: Any = json.loads(data or b"{}")
+    return msgspec.convert(fields, kind)
+
+
+class Shelf:
+    """The stored outputs of one host of the run in ``directory``."""
+
+    def __init__(self, directory: str, host: int, patience: float | None = None) -> None:
+        self.host, self.store = host, any_store(f"{directory}/{OUTPUTS}/host-{host}", patience)
+
+    def names(self) -> list[ListName]:
+        """Returns the names of the lists."""
+        return [
+            ListName(*map(int, each.groups())) for each in map(LIST.fullmatch, self.store.listing().objects) if each
+        ]
+
+    def read(self, name: ListName) -> OutputList:
+        """Reads a list. Raises ``DamagedObject`` if it is missing or invalid."""
+        try:
+            found = decoded(zlib.decompress(self.store.get(str(name))), OutputList)
+        except (FileNotFoundError, zlib.error, ValueError, msgspec.ValidationError) as error:
+            raise DamagedObject(f"{self.store.location}/{name} is not a valid list of outputs ({error})") from None
+        if found.format != 1:
+            raise StoreError(f"{self.store.location}/{name} has format {found.format}: upgrade Seamark to read it")
+        return found
+
+    def write(self, name: ListName, outputs: OutputList) -> None:
+        """Publishes a list, whose chunks have been stored."""
+        self.store.put(str(name), zlib.compress(encoded(outputs), 1))
+
+    def chunks(self) -> set[str]:
+        """Returns the names of all stored chunks, including those that no list names."""
+        return set(self.store.listing(DATA).objects)
+
+    def keep_only_newest(self) -> None:
+        """Deletes all lists but the newest, and the chunks that only they name. Its host may still be writing."""
+        # Such a cache deletes at once, while the newest list may still wait in it.
+        if (names := sorted(self.names())) and not self.store.has_write_back_cache:
+            with contextlib.suppress(DamagedObject):
+                unused = set[str]().union(*(self.read(name).chunks for name in names[:-1]))
+                unused -= self.read(names[-1]).chunks
+                self.store.delete([*map(str, names[:-1])])
+                self.store.delete([f"{DATA}/{chunk}" for chunk in unused if DIGEST.fullmatch(chunk)])
+
+
+def shelves_of(directory: str, patience: float | None = None) -> list[Shelf]:
+    """Returns the shelves of all hosts that have stored outputs of the run in ``directory``."""
+    found = map(HOST.fullmatch, any_store(f"{directory}/{OUTPUTS}", patience).listing().folders)
+    return [Shelf(directory, host, patience) for host in sorted(int(each[1]) for each in found if each)]
+
+
+def lists_for(directory: str, moment: Moment | None) -> dict[int, ListName | None]:
+    """Chooses the list of each host that the job had at ``moment``, as `list_for` does; None if a host has none."""
+    chosen = {shelf.host: name for shelf in shelves_of(directory) if (name := list_for(shelf.names(), moment))}
+    # An earlier job may have had more hosts, whose outputs the others have taken over since.
+    hosts = max(chosen.values(), key=lambda name: name.moment).hosts if chosen else 1
+    return {host: chosen.get(host) for host in range(hosts)}

@@ -1,0 +1,244 @@
+"""Restores the sample order of a Lightning ``Trainer`` after a failure, and skips the completed batches.
+
+Lightning resumes mid-epoch only with stateful loaders, and does not preserve the shuffle order. It also fetches the
+first batches before it sets the epoch on the samplers.
+
+`Loaders` reproduces the order that the script has without Seamark. The functions below it serve Seamark's ``fit``,
+which derives the order from a seed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from seamark._auto.trainers.lightning.loop import (
+    combined_loader_of,
+    fetcher_of,
+    loops_with_loaders,
+    make_loaders,
+    package_of,
+    sampler_inside,
+)
+from seamark._base.patching import replaced, wrapped
+from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
+from seamark._torch.data_loader import persistent_iterator
+
+
+class Loaders:
+    """Records how a trainer created its loaders and started the current epoch, and replays both on resume."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._loops = trainer, loops_with_loaders(trainer)
+        self._made: dict[str, tuple[int, dict[str, Any]]] = {}
+        """For each loop, the epoch in which it created its loaders, and the RNG state at that time."""
+        self._begun: dict[str, Any] = {}
+        """The RNG and sampler states that determined the current epoch's sample order and worker seeds."""
+
+    @contextlib.contextmanager
+    def watched(self) -> Iterator[None]:
+        """Records the creation of loaders and the start of each epoch while the context is active."""
+        kind = package_of(self._trainer).utilities.CombinedLoader
+        original = kind.__iter__
+
+        def begin(combined: Any) -> Any:
+            if combined is combined_loader_of(self._loops["training"]):
+                self._note_begin()
+            return original(combined)
+
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(replaced(kind, __iter__=begin))
+            for name, loop in self._loops.items():
+                stack.enter_context(wrapped(loop, setup_data=functools.partial(self._make, name)))
+            yield
+
+    def packed(self) -> dict[str, Any]:
+        """Returns the recorded loader history and the loaders' generator states, as tensors and plain data."""
+        return {
+            "made": dict(self._made),
+            "begun": self._begun,
+            "generators": [generator.get_state() for generator in self._generators(*self._loops)],
+        }
+
+    def make_again(self, saved: Mapping[str, Any]) -> None:
+        """Recreates the loaders that the trainer had at the snapshot, if they were created in a different epoch."""
+        for name, (epoch, random_numbers) in saved["made"].items():
+            if self._made.get(name, (None,))[0] != epoch:
+                put_back_random_numbers(random_numbers)
+                make_loaders(self._trainer, self._loops[name], epoch)
+        # Only release 0.3.0 has saved this. Now each snapshot has the workers of all loaders.
+        for loader, had_workers in zip(self._of("validation"), saved.get("has_workers", ()), strict=False):
+            if had_workers and persistent_iterator(loader) is None:
+                # Only their start draws a random number.
+                iter(loader)
+
+    def of_epoch(self, saved: Mapping[str, Any] | None) -> EpochLoader:
+        """Returns a loader for the epoch that Lightning has started.
+
+        If ``saved`` is given, iterating over the loader restarts the epoch in its original order.
+        """
+        return EpochLoader(fetcher_of(self._trainer), lambda: self._begin_again(saved["begun"]) if saved else None)
+
+    def load_generators(self, saved: Mapping[str, Any]) -> None:
+        """Restores the loaders' generators.
+
+        Call it after fast-forwarding to the saved position, because validation may have drawn from the generator that
+        shuffles the training data.
+        """
+        for generator, state in zip(self._generators(*self._loops), saved["generators"], strict=False):
+            generator.set_state(state)
+
+    def _make(self, name: str, setup_data: Callable[[], None]) -> None:
+        before, random_numbers = combined_loader_of(self._loops[name]), get_random_numbers()
+        setup_data()
+        if combined_loader_of(self._loops[name]) is not before:
+            self._made[name] = self._trainer.current_epoch, random_numbers
+
+    def _note_begin(self) -> None:
+        self._begun = {
+            "random_numbers": get_random_numbers(),
+            "generators": [generator.get_state() for generator in self._generators("training")],
+            "epochs": [sampler.epoch for sampler in self._samplers_with_epoch()],
+            "has_workers": any(persistent_iterator(loader) is not None for loader in self._of("training")),
+        }
+
+    def _begin_again(self, begun: Mapping[str, Any]) -> None:
+        fetcher, samplers = fetcher_of(self._trainer), self._samplers_with_epoch()
+        random_numbers, epochs = get_random_numbers(), [sampler.epoch for sampler in samplers]
+        if not begun["has_workers"]:
+            fetcher.combined_loader.reset()
+        put_back_random_numbers(begun["random_numbers"])
+        for generator, state in zip(self._generators("training"), begun["generators"], strict=False):
+            generator.set_state(state)
+        _set_epochs(samplers, begun["epochs"])
+        iter(fetcher)
+        _set_epochs(samplers, epochs)
+        put_back_random_numbers(random_numbers)
+
+    def _of(self, name: str) -> list[Any]:
+        combined = combined_loader_of(self._loops[name])
+        return [] if combined is None else list(combined.flattened)
+
+    def _generators(self, *names: str) -> list[torch.Generator]:
+        parts = (part for name in names for loader in self._of(name) for part in _samplers(loader))
+        return [part.generator for part in parts if isinstance(getattr(part, "generator", None), torch.Generator)]
+
+    def _samplers_with_epoch(self) -> list[Any]:
+        parts = (part for loader in self._of("training") for part in _samplers(loader))
+        return [part for part in parts if hasattr(part, "set_epoch") and type(getattr(part, "epoch", None)) is int]
+
+
+def _set_epochs(samplers: list[Any], epochs: list[int]) -> None:
+    for sampler, epoch in zip(samplers, epochs, strict=False):
+        if sampler.epoch != epoch:
+            sampler.set_epoch(epoch)
+
+
+class EpochLoader:
+    """Presents Lightning's data fetcher as a single data loader.
+
+    Attributes:
+        stands_for: the script's loader; None if there are several.
+    """
+
+    can_begin_again = True
+
+    def __init__(self, fetcher: Any, begin: Callable[[], None]) -> None:
+        self._fetcher, self._begin = fetcher, begin
+        first, *others = fetcher.combined_loader.flattened
+        self.stands_for = None if others else first
+
+    def __getattr__(self, name: str) -> Any:
+        # Without a length, the fetcher loads one batch ahead, so the loader's state is not that of the position.
+        has_state = name in ("state_dict", "load_state_dict") and self._fetcher.length is not None
+        if has_state or name in ("dataset", "batch_sampler", "batch_size", "persistent_workers"):
+            return getattr(self.stands_for, name)
+        raise AttributeError(name)
+
+    def __len__(self) -> int:
+        return len(self._fetcher.combined_loader)
+
+    def __iter__(self) -> EpochLoader:
+        self._begin()
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._fetcher)[0]
+
+
+# --- with seeds --------------------------------------------------------------------------------------------
+
+
+def set_order(trainer: Any, seed: int) -> bool:
+    """Set the order of samples for the present epoch. Returns whether a loader shuffles with a generator."""
+    found = False
+    for loader in fetcher_of(trainer).combined_loader.flattened:
+        for part in _samplers(loader):
+            if hasattr(part, "set_epoch"):
+                part.set_epoch(trainer.current_epoch)
+            generator = getattr(part, "generator", None)
+            if isinstance(generator, torch.Generator):
+                # Not mixed with the rank: all ranks divide the same order.
+                generator.manual_seed(mixed_seed(seed, trainer.current_epoch, 0))
+                found = True
+    return found
+
+
+def has_random_order(trainer: Any) -> bool:
+    """Whether a sampler takes its order from a generator, its own or the global one."""
+    loaders = fetcher_of(trainer).combined_loader.flattened
+    return any(part is not loader and hasattr(part, "generator") for loader in loaders for part in _samplers(loader))
+
+
+def states_of_loaders(trainer: Any) -> list[Mapping[str, Any]]:
+    """Returns the loaders' state dicts after the last batch, or an empty list if they could not resume there."""
+    fetcher = fetcher_of(trainer)
+    loaders = [] if fetcher.length is None else fetcher.combined_loader.flattened
+    return [loader.state_dict() for loader in loaders if hasattr(loader, "state_dict")]
+
+
+def go_to(trainer: Any, taken: int, states: list[Mapping[str, Any]], before_loading: Callable[[int], None]) -> None:
+    """Skips the completed batches of the epoch that has just started.
+
+    Args:
+        trainer: the trainer, which is about to train.
+        taken: the number of batches of this epoch that were already trained on.
+        states: the loaders' state dicts after those batches. Unless every loader has one, the batches are loaded again
+            and discarded.
+        before_loading: called before a batch is loaded, with the number of batches taken so far, unless that is 0.
+    """
+    fetcher = fetcher_of(trainer)
+    loaders = fetcher.combined_loader.flattened
+    left_out = taken
+    if left_out and len(states) == len(loaders):
+        for loader, state in zip(loaders, states, strict=True):
+            loader.load_state_dict(state)
+        left_out = 0
+        iter(fetcher)
+    for number in range(left_out):
+        if number:
+            before_loading(number)
+        next(fetcher)
+    if taken:
+        fetcher.iterator = _after(lambda: before_loading(taken), fetcher.iterator)
+    # The loop adds the batches that were trained on.
+    fetcher.fetched = 0
+
+
+def _after(first: Callable[[], None], batches: Iterator[Any]) -> Iterator[Any]:
+    """Yields ``batches``, calling ``first`` only just before the first one, as Lightning may use the RNGs earlier."""
+    first()
+    while (batch := next(batches, None)) is not None:
+        yield batch
+
+
+def _samplers(loader: Any) -> Iterator[Any]:
+    """Yields a loader and all its samplers, including custom samplers that Lightning has wrapped."""
+    batches = getattr(loader, "batch_sampler", None)
+    for part in (loader, getattr(loader, "sampler", None), batches, getattr(batches, "sampler", None)):
+        yield part
+        yield sampler_inside(part)

@@ -1,0 +1,535 @@
+"""Snapshots in the loop of Lightning's ``Trainer``.
+
+Snapshots are taken at the start of a step, after the previous step's validation, checkpoints and end-of-epoch hooks. A
+failure in any of those therefore repeats the previous step. On resume, the trainer starts as it did the first time,
+enters the interrupted epoch, and gets its state when it fetches the first batch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import operator
+import os
+import sys
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol
+
+from torch.utils.data import DataLoader, Dataset
+
+from seamark._auto.adapters import found_trainings
+from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, major_minor, refuse, suspect_untested
+from seamark._auto.adapters.attributes import SCALARS, Holder
+from seamark._auto.record.directory import saved_at
+from seamark._auto.record.names import DIRECTORY
+from seamark._auto.run.script_run import RUN
+from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
+from seamark._auto.trainers.lightning import loop as inside
+from seamark._auto.trainers.lightning.data import Loaders
+from seamark._auto.trainers.lightning.files import Files
+from seamark._base.exceptions import RestartAbort
+from seamark._base.patching import replaced, wrapped
+from seamark._base.urls import is_url
+from seamark._engine.training_run import explained
+from seamark._objects.locations import problem_with
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.stateful import Value
+from seamark._torch.group import own_rank, world_size
+from seamark._worker.connection.notices import tell_user
+from seamark._worker.errors.suspects import SUSPECTS
+
+OLDEST, NEWEST = (2, 5), (2, 6)
+"""The oldest and newest Lightning versions that this module is tested with."""
+STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
+PRECISIONS = ("Precision", "MixedPrecision", "HalfPrecision", "DoublePrecision", "FSDPPrecision")
+REFUSED = {
+    "StochasticWeightAveraging": "replaces the LR scheduler during training: use WeightAveraging",
+    "ModelPruning": "replaces weights during training",
+    "BatchSizeFinder": "makes trial runs",
+    "LearningRateFinder": "makes trial runs",
+}
+ONLY_SHOW = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor")
+"""Callbacks that only display or monitor. Their state is process-local and is not saved."""
+_SCHEDULER = operator.attrgetter("scheduler")
+
+_fitting: list[Any] = []
+"""The trainers that are currently fitting. A trainer run by another trainer's callback is part of the outer step."""
+
+
+def attach() -> None:
+    """Patches ``Trainer.fit`` to take snapshots under ``--auto-resume`` or with the ``AutoResume`` callback."""
+    inside.around_each_fit(_resuming)
+
+
+@contextlib.contextmanager
+def _resuming(trainer: Any) -> Iterator[None]:
+    def setup_environment(original: Callable[[], None]) -> None:
+        # Only now are there a process group and the module's own callbacks.
+        original()
+        if _has_callback(trainer, "SeamarkCallback"):
+            found_trainings.note_found()
+        elif is_on() or _has_callback(trainer, "AutoResume"):
+            with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
+                refuse(why_not(trainer))
+                adapter = hooks.enter_context(TrainerAdapter(_root_of(trainer), _directory_of_command()))
+                hooks.enter_context(AsWithoutSeamark(trainer, adapter).attached())
+
+    with contextlib.ExitStack() as stack:
+        if not _fitting:
+            with attaching():
+                stack.enter_context(wrapped(trainer.strategy, setup_environment=setup_environment))
+        _fitting.append(trainer)
+        stack.callback(_fitting.pop)
+        yield
+
+
+def _root_of(trainer: Any) -> str:
+    """Returns the directory under which the trainer's state is saved, normally ``default_root_dir``.
+
+    Releases up to 0.4.0 used the working directory if ``default_root_dir`` was a URL.
+    """
+    root, local = str(trainer.default_root_dir), os.getcwd()
+    if not is_url(root):
+        return root
+    if problem := problem_with(root):
+        tell_user(f"the state is not saved to default_root_dir, because {problem}")
+    return local if problem or saved_at(f"{local}/{_directory_of_command()}") else root
+
+
+def _directory_of_command() -> str:
+    """Returns a directory name derived from the command line, as many experiments share a ``default_root_dir``."""
+    command = repr([os.path.basename(sys.argv[0]), *sys.argv[1:]])
+    return f"{DIRECTORY}-{zlib.crc32(command.encode()):08x}"
+
+
+def why_not(trainer: Any) -> str:
+    """Why this trainer can't have snapshots; empty if it can."""
+    strategy, version = trainer.strategy, inside.package_of(trainer).__version__
+    if (missing := inside.missing_name(trainer)) or major_minor(version) < OLDEST:
+        wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
+        return f"it needs Lightning {wanted}, and this is {version}{missing and f', which has no {missing}'}"
+    ranks = max(world_size(), int(os.environ.get("WORLD_SIZE", "1")))
+    is_known = _is_a(strategy, *STRATEGIES) and not _is_a(strategy, "DeepSpeedStrategy")
+    reasons = {
+        f"it uses {type(strategy).__name__}": not is_known,
+        f"it runs on {strategy.root_device.type}": strategy.root_device.type not in ("cpu", "cuda"),
+        "its strategy spawns or forks the ranks: use strategy='ddp'": hasattr(strategy.launcher, "get_extra_results"),
+        f"the trainer uses {trainer.world_size} of the job's {ranks} ranks": trainer.world_size < ranks,
+        "training_step takes its batches from dataloader_iter": (
+            "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters
+        ),
+        **{f"{name} {reason}": _has_callback(trainer, name) for name, reason in REFUSED.items()},
+    }
+    return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def with_own_loading(trainer: Any) -> list[str]:
+    """Returns the class names of the module and callbacks that define their own ``on_load_checkpoint``.
+
+    That hook is not called when a snapshot is restored.
+    """
+    things = (trainer.lightning_module, *trainer.callbacks)
+    return [type(thing).__name__ for thing in things if _has_hook(thing, "on_load_checkpoint", inherited=False)]
+
+
+def _is_a(thing: object, *names: str) -> bool:
+    return any(kind.__name__ in names for kind in type(thing).__mro__)
+
+
+def _has_callback(trainer: Any, name: str) -> bool:
+    return any(_is_a(callback, name) for callback in trainer.callbacks)
+
+
+def _has_hook(thing: object, hook: str, *, inherited: bool = True) -> bool:
+    """Whether ``thing`` implements ``hook``.
+
+    Implementations in Lightning's or Seamark's own classes count only if ``inherited`` is True.
+    """
+    method = getattr(thing, hook, None)
+    owner, module = getattr(method, "__qualname__", "").partition(".")[0], getattr(method, "__module__", "")
+    if not module.startswith(("lightning.", "pytorch_lightning.", "seamark.")):
+        return method is not None
+    return inherited and owner not in ("Callback", "ModelHooks", "CheckpointHooks", "LightningDataModule")
+
+
+class FitLoop:
+    """Takes and restores snapshots during one ``trainer.fit`` call. Subclasses restore the data position.
+
+    Args:
+        trainer: the trainer, with its module and process group set up, which is about to fit.
+        adapter: has the state and the lifecycle.
+    """
+
+    def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
+        self._trainer, self._adapter = trainer, adapter
+        self._lifecycle = adapter.lifecycle
+        self._progress, self._loaders = inside.Progress(trainer), Loaders(trainer)
+        self._has_state, self._is_on = adapter.run.has_state(), False
+        self._saved: Mapping[str, Any] | None = None
+        """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
+        self._epoch_begin: dict[str, Any] = {}
+        """The RNG state before the current epoch's start hooks ran."""
+        self._stepped: list[Any] = []
+        """The optimizers and LR schedulers at the start of training."""
+        self._step_at_fetch: int | None = None
+        """Lightning's ``global_step`` when the current batch was fetched, or None if there was no batch."""
+        self._first_hyperparameters: dict[str, Any] = {}
+        self._left_out: Any = None
+        """The checkpoint that would have been loaded, if the saved state is used in its place."""
+
+    @contextlib.contextmanager
+    def attached(self) -> Iterator[None]:
+        """Installs the snapshot hooks in the trainer while the context is active."""
+        trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        self._fetcher = _Fetcher(self._next_batch)
+        # After a validation, FSDP1 keeps whole weights, and would not see that the shards have been loaded.
+        is_unchecked = self._has_state and _is_a(trainer.strategy, "FSDPStrategy")
+        with (
+            replaced(trainer, **({"num_sanity_val_steps": 0} if is_unchecked else {})),
+            wrapped(fit_loop, on_run_start=self._start, on_advance_start=self._start_epoch, on_run_end=self._end),
+            wrapped(fit_loop.epoch_loop, advance=self._advance),
+            wrapped(trainer.strategy, validation_step=self._validate),
+            wrapped(trainer, save_checkpoint=self._check_and_save),
+            inside.without_sigterm_handler(trainer),
+            self._loaders.watched(),
+        ):
+            try:
+                yield
+            finally:
+                # This cycle of references would keep the model alive.
+                del self._fetcher
+                # They may save the state when the exception has left the training.
+                for callback in trainer.checkpoint_callbacks if self._adapter.run.is_refused else ():
+                    callback.on_exception = lambda *_: None
+
+    def _next_batch(self) -> Any:
+        """Returns the next batch, after loading any pending state and taking a snapshot if one is due."""
+        raise NotImplementedError
+
+    # --- the loop ------------------------------------------------------------------------------------------
+
+    def _start(self, on_train_start: Callable[[], None]) -> None:
+        on_train_start()
+        try:
+            self._begin()
+        except Unsupported as reason:
+            self._lifecycle.give_up(str(reason))
+
+    def _begin(self, name: str = "") -> None:
+        trainer, adapter = self._trainer, self._adapter
+        with refused_together():
+            automatic = trainer.lightning_module.automatic_optimization
+            # With manual optimization, global_step counts the step of each optimizer.
+            step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
+            objects, holders = self._objects(), self._holders()
+        # Outside of a step, the parameters of FSDP1 are plain tensors with this rank's part.
+        shard = (own_rank(),) if _is_a(trainer.strategy, "FSDPStrategy") else ()
+        adapter.begin(name, step, objects, holders, self._beside, shard=shard, loader=trainer.train_dataloader)
+        if self._left_out and adapter.saved is None:
+            cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
+            with explained():
+                raise RestartAbort(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
+        self._is_on, self._saved = True, adapter.saved
+        self._stepped = [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]
+        self._first_hyperparameters = self._hyperparameters()
+        if self._saved is not None and adapter.has_ended:
+            self._load(is_last=True)
+
+    def _start_epoch(self, start: Callable[[], None]) -> None:
+        trainer, saved = self._trainer, self._saved
+        if self._adapter.has_ended:
+            raise StopIteration
+        if saved is None:
+            trainer.fit_loop.setup_data()
+            self._epoch_begin = get_random_numbers()
+            start()
+            return
+        # The hooks run again, because they may change what no snapshot has, such as the data. The rest is undone.
+        things = (trainer.lightning_module, *(c for c in trainer.callbacks if not _is_a(c, *ONLY_SHOW)))
+        if trainer.reload_dataloaders_every_n_epochs or any(_has_hook(t, "on_train_epoch_start") for t in things):
+            self._load(is_last=False)
+        self._progress.load(saved["progress"])
+        self._loaders.make_again(saved["loaders"])
+        self._progress.load(saved["progress"])
+        self._epoch_begin = saved["epoch_begin"]
+        put_back_random_numbers(self._epoch_begin)
+        with contextlib.ExitStack() as stack:
+            for optimizer in trainer.optimizers:
+                # It has the group already that a hook adds in this epoch.
+                stack.enter_context(replaced(optimizer, add_param_group=lambda _: None))
+            start()
+
+    def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        if not self._is_on:
+            advance(fetcher)
+            return
+        trainer = self._trainer
+        self._fetcher.original = fetcher
+        advance(self._fetcher)
+        is_manual = not trainer.lightning_module.automatic_optimization
+        before, self._step_at_fetch = self._step_at_fetch, None
+        if before is not None and (trainer.global_step != before or is_manual):
+            self._lifecycle.step_ended()
+        else:
+            self._lifecycle.run.call.ping()
+
+    def _before_step(self) -> None:
+        trainer = self._trainer
+        self._step_at_fetch = trainer.global_step
+        # Optimizers and schedulers compare by identity.
+        if self._stepped and self._stepped != [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]:
+            self._stepped = []
+            self._lifecycle.give_up("the script has replaced an optimizer or an LR scheduler")
+        self._lifecycle.step_begins()
+
+    def _validate(self, validation_step: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        if self._is_on:
+            self._lifecycle.run.call.ping()
+        return validation_step(*arguments, **named)
+
+    def _check_and_save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
+        self._lifecycle.checkpoint_begins()
+        save(*arguments, **named)
+
+    def _end(self, on_train_end: Callable[[], None]) -> None:
+        # The final state is from before these hooks, so that they can run again as they did the first time.
+        trainer = self._trainer
+        has_all_epochs = not trainer.should_stop and not 0 <= trainer.max_steps <= trainer.global_step
+        self._adapter.end(is_early=trainer.should_stop, is_between_epochs=has_all_epochs)
+        on_train_end()
+
+    # --- the state -----------------------------------------------------------------------------------------
+
+    def _load(self, *, is_last: bool) -> None:
+        assert self._saved is not None
+        directories = [
+            (callback, getattr(callback, "dirpath", None)) for callback in self._trainer.checkpoint_callbacks
+        ]
+        self._adapter.load(is_last=is_last)
+        self._progress.load(self._saved["progress"])
+        values, recorded = self._saved["hyperparameters"], self._adapter.recorded
+        if recorded and recorded.is_edited:
+            before, now = self._saved.get("first hyperparameters", values), self._first_hyperparameters
+            values = {name: value for name, value in values.items() if before.get(name) == now.get(name)}
+        self._trainer.lightning_module.hparams.update(values)
+        for callback, directory in directories if self._adapter.run.is_of_parent else ():
+            callback.dirpath = directory
+        if is_last:
+            self._saved = None
+
+    def _beside(self) -> dict[str, Any]:
+        return {
+            "progress": self._progress.packed(),
+            "epoch_begin": self._epoch_begin,
+            "loaders": self._loaders.packed(),
+            "hyperparameters": self._hyperparameters(),
+            "first hyperparameters": self._first_hyperparameters,
+        }
+
+    def _hyperparameters(self) -> dict[str, Any]:
+        settings = self._trainer.lightning_module.hparams.items()
+        return {name: value for name, value in settings if type(value) in (bool, int, float)}
+
+    def _optimizers_and_schedules(self) -> list[Any]:
+        return [
+            *inside.optimizers_of(self._trainer),
+            *(config.scheduler for config in self._trainer.lr_scheduler_configs),
+        ]
+
+    def _objects(self) -> dict[str, Any]:
+        trainer = self._trainer
+        # ModelCheckpoint.load_state_dict would forget the best checkpoint, so its attributes are saved.
+        stateful = {
+            f"state of {name}": Value(thing.state_dict, thing.load_state_dict)
+            for name, thing in _by_class([*self._callbacks(), *filter(None, [trainer.datamodule])]).items()
+            if _has_hook(thing, "state_dict", inherited=not _is_a(thing, "ModelCheckpoint", "BaseFinetuning"))
+        }
+        return {
+            "model": trainer.lightning_module,
+            **_by_class(self._optimizers_and_schedules()),
+            "scaler": getattr(trainer.precision_plugin, "scaler", None),
+            "logged metrics": Value(lambda: inside.logged_metrics(trainer), self._load_metrics),
+            **stateful,
+        }
+
+    def _load_metrics(self, saved: Mapping[str, Any]) -> None:
+        inside.restore_metrics(self._trainer, saved)
+        reason = "this epoch's accumulated value is reset, because it is logged with a sync_dist_group"
+        SUSPECTS.add_lost(saved["lost"], reason)
+
+    def _callbacks(self) -> list[Any]:
+        return [c for c in self._trainer.callbacks if not _is_a(c, *ONLY_SHOW, "AutoResume", "SeamarkCallback")]
+
+    def _holders(self) -> dict[str, Holder]:
+        trainer, holders = self._trainer, inside.holders_of(self._trainer)
+        module, callbacks = trainer.lightning_module, [c for c in self._callbacks() if not _is_a(c, "Timer")]
+        for name, thing in _by_class([module, *callbacks, *filter(None, [trainer.datamodule])]).items():
+            attributes, never = vars(thing), set(inside.OF_PROCESS)
+            # The samples would be a part of each snapshot.
+            never |= {key for key, value in attributes.items() if isinstance(value, Dataset | DataLoader)}
+            if thing is module:
+                never |= inside.own_attributes_of_module(trainer)
+            elif thing is trainer.datamodule:
+                never |= {key for key, value in attributes.items() if type(value) not in SCALARS}
+            # A new process does not load the checkpoint that has set them.
+            hooks = ("on_load_checkpoint",) if thing is module else ("on_load_checkpoint", "state_dict")
+            is_loaded = trainer.ckpt_path and any(_has_hook(thing, hook) for hook in hooks)
+            holders[name] = Holder(thing, list(attributes) if is_loaded else ("dirpath",), never)
+        return holders
+
+
+def _by_class(things: list[Any]) -> dict[str, Any]:
+    """Returns ``things`` keyed by class name. The second and later instances of a class get a numeric suffix."""
+    counts, found = Counter[str](), {}
+    for thing in things:
+        counts[name := type(thing).__name__] += 1
+        found[name if counts[name] == 1 else f"{name} {counts[name]}"] = thing
+    return found
+
+
+class _Fetcher:
+    """A proxy for Lightning's data fetcher. ``advance`` uses only the batch of each fetched tuple."""
+
+    def __init__(self, next_batch: Callable[[], Any]) -> None:
+        self.original: Any = None
+        self._next_batch = next_batch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.original, name)
+
+    def __next__(self) -> tuple[Any, int, int]:
+        return self._next_batch(), 0, 0
+
+
+class AsWithoutSeamark(FitLoop):
+    """The `FitLoop` for unchanged scripts. Batches, RNG state and files match those of an uninterrupted run."""
+
+    def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
+        super().__init__(trainer, adapter)
+        self._files = Files(trainer, adapter, continues=self._has_state or adapter.has_begun)
+        self._batches: Iterator[Any] | None = None
+        self._first_index = 0
+        """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
+
+    @contextlib.contextmanager
+    def attached(self) -> Iterator[None]:
+        """Installs the snapshot, log and checkpoint hooks in the trainer while the context is active."""
+        trainer = self._trainer
+        with (
+            super().attached(),
+            self._files.watched(has_state=self._has_state),
+            inside.choosing_checkpoint(trainer, self._choose),
+            wrapped(trainer.strategy, save_checkpoint=self._save),
+        ):
+            yield
+
+    def _choose(self, given: Any) -> Any:
+        first = self._files.first_checkpoint(given)
+        self._left_out = given if self._has_state else None
+        if self._left_out:
+            RUN.before_read(os.path.realpath(given))
+        return None if self._has_state else first
+
+    def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
+        with self._lifecycle.run.call.saving():
+            save(*arguments, **named)
+
+    def _begin(self, name: str = "") -> None:
+        suspect_untested(self._untested())
+        if inside.saves_in_background(self._trainer) and own_rank() == 0:
+            # No verdict covers files.
+            tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
+        super()._begin(self._name())
+        self._files.write()
+        if (saved := self._saved) is not None and self._adapter.is_between_epochs:
+            self._loaders.make_again(saved["loaders"])
+            self._load(is_last=True)
+            self._loaders.load_generators(saved["loaders"])
+            self._files.load(saved["files"])
+
+    def _start_epoch(self, start: Callable[[], None]) -> None:
+        self._batches = None
+        super()._start_epoch(start)
+
+    def _next_batch(self) -> Any:
+        trainer, adapter, saved = self._trainer, self._adapter, self._saved
+        if self._batches is None and saved is None:
+            self._first_index = inside.next_batch_index(trainer)
+            self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
+        elif saved is not None:
+            loader, self._first_index = self._loaders.of_epoch(saved["loaders"]), saved["first_index"]
+            # With another number of ranks, this is not the saved count.
+            done = self._first_index + adapter.position_in(loader)[1]
+            self._batches = adapter.epoch(loader, trainer.current_epoch)
+            self._load(is_last=True)
+            self._loaders.load_generators(saved["loaders"])
+            self._files.load(saved["files"])
+            if done != inside.next_batch_index(trainer):
+                inside.set_trained_batches(trainer, done)
+        assert self._batches is not None
+        batch = next(self._batches)
+        if saved is not None:
+            inside.set_fetched(trainer, inside.next_batch_index(trainer) + 1)
+        self._before_step()
+        return batch
+
+    def _beside(self) -> dict[str, Any]:
+        return super()._beside() | {"files": self._files.packed(), "first_index": self._first_index}
+
+    def _name(self) -> str:
+        trainer, version = self._trainer, inside.package_of(self._trainer).__version__
+        return f"{type(trainer).__name__} (Lightning {version}, {type(trainer.strategy).__name__})"
+
+    def _untested(self) -> dict[str, object]:
+        trainer = self._trainer
+        strategy, precision = type(trainer.strategy).__name__, type(trainer.precision_plugin).__name__
+        return {
+            "this version of Lightning": major_minor(inside.package_of(trainer).__version__) > NEWEST,
+            strategy: strategy not in STRATEGIES,
+            precision: precision not in PRECISIONS,
+            "an on_load_checkpoint that does more than set attributes": with_own_loading(trainer),
+        }
+
+
+class Seeded(Protocol):
+    """The interface of the callback that Seamark's ``fit`` adds, which derives the sample order from a seed."""
+
+    def position(self, trainer: Any) -> Any:
+        """Returns the data position as plain data for a snapshot. Called before the next batch is loaded."""
+
+    def go_to(self, trainer: Any, position: Any, taken: int) -> None:
+        """Skips the first ``taken`` batches of the epoch that has just started."""
+
+    def allows_snapshots(self) -> bool:
+        """Whether a new process that loads no checkpoint would have the same seed."""
+
+
+class WithSeeds(FitLoop):
+    """The `FitLoop` for Seamark's ``fit``, in which a `Seeded` callback restores the data position."""
+
+    def __init__(self, trainer: Any, adapter: TrainerAdapter, seeded: Seeded, left_out: Any) -> None:
+        super().__init__(trainer, adapter)
+        self._seeded, self._left_out = seeded, left_out
+
+    def _start(self, on_train_start: Callable[[], None]) -> None:
+        on_train_start()
+        # The checkpoints of fit are there in any case.
+        with contextlib.suppress(Unsupported):
+            if self._seeded.allows_snapshots():
+                self._begin()
+
+    def _next_batch(self) -> Any:
+        trainer, saved = self._trainer, self._saved
+        if saved is not None:
+            self._progress.load(saved["progress"])
+            self._seeded.go_to(trainer, saved["position"], inside.next_batch_index(trainer))
+            self._load(is_last=True)
+            inside.set_fetched(trainer, inside.next_batch_index(trainer))
+        if not inside.fetcher_of(trainer).done:
+            self._before_step()
+        return next(inside.fetcher_of(trainer))[0]
+
+    def _beside(self) -> dict[str, Any]:
+        return super()._beside() | {"position": self._seeded.position(self._trainer)}

@@ -1,1 +1,0 @@
-"""Snapshots inside the Trainer of transformers and TRL, also when it trains with DeepSpeed."""

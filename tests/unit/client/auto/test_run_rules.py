@@ -1,0 +1,114 @@
+"""The identity of a run, its fingerprint, its record, and the bytes of a log that are its own."""
+
+import os
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from seamark._auto.files.journal import Journal
+from seamark._auto.files.logs import Tail
+from seamark._auto.files.outputs import MOST_PATHS, Outputs
+from seamark._auto.record import names
+from seamark._auto.record.events import DamagedRecord, Note, RunRecord, Wrote, read_events
+from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, Sources, judge
+from seamark._worker.host.launched import checksum_of
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--main_process_ip", "@"], ["--rdzv-endpoint=@:1"], ["-c", "MASTER_ADDR=@ torchrun --master_addr @ x.py"]],
+)
+def test_an_address_is_no_part_of_the_identity(words):
+    def identity(address, *more):
+        return names.identity_of(["launch", *(word.replace("@", address) for word in words), *more], {})
+
+    assert identity("10.0.0.1") == identity("node7") != identity("node7", "--lr=1")
+
+
+def test_only_a_task_changes_the_name_that_earlier_releases_have_used():
+    command = ["train.py", "--lr", "1"]
+    assert names.identity_of(command, {"SLURM_JOB_ID": "7"}) == f"_seamark-{checksum_of(command):08x}"
+    assert len({names.identity_of(command, {"SLURM_ARRAY_TASK_ID": task}) for task in "01"}) == 2
+
+
+@pytest.mark.parametrize("form", ["%Y-%m-%d_%H-%M-%S", "%b%d_%H-%M-%S", "%y%m%d-%H%M", "%H-%M-%S", "%s", "%FT%T"])
+def test_a_name_with_a_time_leads_to_the_first_one(form):
+    first, later = (time.strftime(f"runs/gpt_{form}/log", time.localtime(at)) for at in (1.8e9, 1.81e9))
+    assert names.has_time(later, 1.81e9, 1.81e9)
+    assert not names.has_time(first, 1.81e9, 1.81e9)
+    assert names.pattern_of(first) == names.pattern_of(later)
+    assert names.with_stamps(later, names.STAMP.findall(first)) == first
+
+
+FIRST = RunFingerprint(
+    {"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1, "the arguments": 1}, {"SEED": 1}, 2
+)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_other_run", "text"),
+    [
+        ({"built": {"lr": "0.2"}}, True, "lr (0.1 before, 0.2 now)"),
+        ({"built": {"lr": "0.2"}, "sources": {"train.py": 2}}, False, "train.py"),
+        ({"built": {"lr": "0.2"}, "sources": {"the arguments": 2}}, True, "the arguments"),
+        ({"built": {"lr": "0.2"}, "ranks": 4}, False, ""),
+        ({"built": {WEIGHTS: "#2"}}, False, "seed is time-based"),
+        ({"built": {WEIGHTS: "#2"}, "variables": {"SEED": 2}}, True, "SEED"),
+        ({"built": {"the trial's p": "2"}, "sources": {"train.py": 2}}, True, "the trial's p"),
+    ],
+)
+def test_which_differences_mean_another_run(changes, is_other_run, text):
+    verdict = judge(FIRST, replace(FIRST, **changes))
+    assert (verdict.is_other_run, text in verdict.text) == (is_other_run, True)
+
+
+def test_the_fingerprint_has_no_secrets_and_nothing_of_the_job():
+    (sources := Sources()).add("a.py", b"environ['SEED'], getenv('HF_TOKEN'), environ.get('SLURM_JOB_ID')")
+    assert list(sources.variables()) == ["SEED"]
+
+
+def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
+    (record := RunRecord({})).places.append(str(tmp_path))
+    for name in ("caf\udce9", "second"):
+        record.add(Note(name))
+    (file,) = tmp_path.iterdir()
+    file.write_bytes(file.read_bytes()[:-5])
+    assert [note.name for note in read_events(str(tmp_path))] == ["caf\udce9"]
+    file.write_bytes(file.read_bytes().replace(b"caf", b"cat"))
+    with pytest.raises(DamagedRecord, match="--from-scratch"):
+        read_events(str(tmp_path))
+
+
+def test_the_record_is_bounded():
+    outputs = Outputs(record := RunRecord({}), [], hides=True)
+    for number in range(3 * MOST_PATHS):
+        outputs.add(f"/data/{number % 100}/{number}.jpg", "binary", is_new=True)
+    assert len(record.read()) == MOST_PATHS
+
+
+def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
+    for rank in range(4):
+        (first := tmp_path / f"{rank}.monday.log").write_text(str(rank))
+        record = RunRecord({})
+        record.rank = rank
+        assert Outputs(record, [], hides=True).link(new := str(tmp_path / f"{rank}.tuesday.log"), str(first))
+        assert os.path.samefile(new, first)
+    (note,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert "0.monday.log" in note
+
+
+def test_neither_a_day_nor_one_of_several_numbers_becomes_a_link():
+    def made(path, has_time=False):
+        return Wrote(path, "directory", 0, True, names.pattern_of(path), has_time)
+
+    day, run = made("/out/2031-01-02", True), made("/out/2031-01-02/10-00-00", True)
+    journal = Journal([day, run, made("/fold0"), made("/fold1"), Wrote("/fold0/last.pt", "checkpoint", 1)])
+    new = [made("/out/2031-01-03", True), made("/out/2031-01-03/11-00-00", True), made("/fold2")]
+    assert [journal.first_name(each, ()) for each in new] == ["", run.path, ""]
+
+
+def test_a_tail_has_no_bytes_of_another_writer():
+    tail = Tail(0, 0, 0, 5, 5, 5).after_write(5, 10, 0).after_write(15, 10, 0)
+    assert (tail.covers(15, 25), tail.covers(15, 30), tail.covers(0, 25)) == (True, False, False)
+    assert not tail.after_write(30, 10, 0).covers(15, 40)
