@@ -12,6 +12,7 @@ The training in a bucket needs SeaweedFS; its objects are stored as files.
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import sys
@@ -61,6 +62,12 @@ def steps_made(home: Path) -> int:
     return path.read_text().count("\n") if path.exists() else 0
 
 
+def saved_step(directory: Path) -> int:
+    """The newest checkpoint's step. After saving it at SIGTERM, a rank may have begun another step."""
+    names = (re.match(r"(?:step_|snapshot_|checkpoint-)(\d+)", path.name) for path in directory.rglob("*"))
+    return max(int(name[1]) for name in names if name)
+
+
 def weights(home: Path) -> list[float]:
     return json.loads((home / "weights.json").read_text())
 
@@ -95,7 +102,7 @@ def store(version: str, kind: str, place: Path) -> None:
     if kind == IN_BUCKET:
         download(stopped.name, stopped / kind)
     shutil.copytree(stopped / kind, stored / kind)
-    expected = {"steps_made": steps_made(stopped), "final_weights": weights(whole)}
+    expected = {"steps_made": saved_step(stopped / kind), "final_weights": weights(whole)}
     (stored / f"{kind}.json").write_text(json.dumps(expected) + "\n")
     print(f"{kind}: stopped after {expected['steps_made']} steps")
 
