@@ -67,7 +67,7 @@ import contextlib, os, runpy, sys
 sys.argv, around = sys.argv[1:], contextlib.nullcontext()
 if "SEAMARK_AUTO_RESUME" in os.environ:
     from seamark.integrations import auto_resume
-    from seamark._auto.loops import hooks
+    from seamark.integrations.own_loops import hooks
     auto_resume.install()
     around = hooks.running_script(sys.argv)
 with around:

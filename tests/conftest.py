@@ -24,6 +24,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# A transition that a table lacks is ignored in a user's job, and fails here.
+os.environ["SEAMARK_STRICT_TRANSITIONS"] = "1"
+
 # The workers of pytest-xdist inherit this from readline. With it, seamark status would fold its tables in a pipe.
 os.environ.pop("COLUMNS", None)
 

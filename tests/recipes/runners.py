@@ -43,7 +43,7 @@ class Runners:
         self._prefixes = PREFIXES if simulates else PREFIXES | {"gpu": ()}
         self._home, self._stack = home, stack
         self._lock, self._numbers = threading.Lock(), itertools.count()
-        self._variables = {"OMP_NUM_THREADS": "1", "TMPDIR": str(home)}
+        self._variables = {"SEAMARK_STRICT_TRANSITIONS": "1", "OMP_NUM_THREADS": "1", "TMPDIR": str(home)}
         self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
 
     def run_plainly(self, home: Path, recipe: Recipe) -> int:

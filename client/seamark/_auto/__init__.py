@@ -10,8 +10,8 @@ hooks            intercepts the script's files, loggers and compilers: classify,
 run              this process's run, which owns its phase
 sync             copies the outputs to the checkpoint directory, and restores them on another machine
 files            the policy for the script's files, and the code that carries it out
-phases           the phases of a run, and the pure table of their transitions
 record           the run's identity, directory and history
+phases           the phases of a run, and the pure table of their transitions
 
 The layers from ``hooks`` down are loaded before the script, so they import torch only inside functions. The exception
 is ``sync.dispatch``, which only adapters import.

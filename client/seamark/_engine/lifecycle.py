@@ -224,8 +224,7 @@ class Lifecycle:
 
     def code_reruns(self) -> None:
         """Reports that code before the saved position is about to run with the saved weights."""
-        assert self.pending is not None
-        self._record.begin_rerun(self.pending.saved.get("taken_at", math.inf))
+        self._report(LoopEvent.CODE_RERUNS)
 
     def position_reached(self, loaders: Sequence[Batches[Any]] = ()) -> None:
         """Reports that the script is at the saved position, which loads the pending state, if there is one.
@@ -404,6 +403,9 @@ class Lifecycle:
                 self._watching.close()
             case Effect.RESTORE_SIGTERM:
                 self.run.leave()
+            case Effect.BEGIN_RERUN:
+                assert self.pending is not None
+                self._record.begin_rerun(self.pending.saved.get("taken_at", math.inf))
             case Effect.LOAD_STATE:
                 self._load_state()
             case Effect.END_CHECK:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
+from seamark._base.transitions import note_missing_row
+
 
 class LoopPhase(Enum):
     """Where a training loop is in its lifecycle."""
@@ -32,6 +34,8 @@ class LoopEvent(Enum):
 
     STATE_FOUND = auto()
     LOOP_ENTERED = auto()
+    CODE_RERUNS = auto()
+    """Code before the saved position is about to run with the saved weights."""
     POSITION_REACHED = auto()
     HOOK_FAILED = auto()
     """Seamark had an internal error outside of its collectives, so the ranks still agree on the next one."""
@@ -51,7 +55,10 @@ class Effect(Enum):
     """Disable hang detection."""
     RESTORE_SIGTERM = auto()
     """Let SIGTERM end the process again."""
+    BEGIN_RERUN = auto()
+    """Protect the script's files from code that runs with later weights than it had the first time."""
     LOAD_STATE = auto()
+    """Take the script's files back to the saved step, and load the state."""
     END_CHECK = auto()
     """Stop recording steps, and give the verdict on the resume if no vote has brought it."""
     MARK_UNPROTECTED = auto()
@@ -69,6 +76,7 @@ class Transition(NamedTuple):
 STEPPING = (LoopPhase.TRAINING, LoopPhase.VOTING_ONLY)
 """The phases in which steps are counted."""
 
+_NOT_STEPPING = tuple(phase for phase in LoopPhase if phase not in STEPPING)
 _LEAVE = (Effect.UNWATCH, Effect.RESTORE_SIGTERM)
 _CLOSE = (*_LEAVE, Effect.RELEASE_STATE)
 
@@ -77,6 +85,7 @@ _ROWS: list[tuple[tuple[LoopPhase, ...], LoopEvent, LoopPhase | None, tuple[Effe
     ((LoopPhase.SETUP,), LoopEvent.STATE_FOUND, LoopPhase.SEEKING, ()),
     ((LoopPhase.SETUP,), LoopEvent.LOOP_ENTERED, LoopPhase.TRAINING, (Effect.WATCH,)),
     ((LoopPhase.SEEKING, *STEPPING), LoopEvent.LOOP_ENTERED, None, (Effect.UNWATCH, Effect.WATCH)),
+    ((LoopPhase.SEEKING,), LoopEvent.CODE_RERUNS, None, (Effect.BEGIN_RERUN,)),
     ((LoopPhase.SEEKING,), LoopEvent.POSITION_REACHED, LoopPhase.TRAINING, (Effect.LOAD_STATE,)),
     ((LoopPhase.TRAINING,), LoopEvent.HOOK_FAILED, LoopPhase.VOTING_ONLY, (Effect.MARK_UNPROTECTED,)),
     ((LoopPhase.SEEKING,), LoopEvent.GAVE_UP, LoopPhase.REFUSED, ()),
@@ -92,6 +101,11 @@ _ROWS: list[tuple[tuple[LoopPhase, ...], LoopEvent, LoopPhase | None, tuple[Effe
     ((LoopPhase.STOPPING,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.UNWATCH, Effect.RELEASE_STATE)),
     ((LoopPhase.SETUP,), LoopEvent.CLOSED, LoopPhase.FINISHED, (Effect.RELEASE_STATE,)),
     ((LoopPhase.UNPROTECTED,), LoopEvent.CLOSED, LoopPhase.FINISHED, ()),
+    # These events are expected, but change nothing.
+    (STEPPING, LoopEvent.POSITION_REACHED, None, ()),
+    ((LoopPhase.VOTING_ONLY, *_NOT_STEPPING), LoopEvent.HOOK_FAILED, None, ()),
+    ((LoopPhase.UNPROTECTED, LoopPhase.REFUSED), LoopEvent.GAVE_UP, None, ()),
+    ((LoopPhase.SETUP, LoopPhase.UNPROTECTED, LoopPhase.REFUSED), LoopEvent.EXIT_RAISED, None, ()),
 ]
 TRANSITIONS = {
     (phase, event): Transition(following or phase, effects)
@@ -101,5 +115,8 @@ TRANSITIONS = {
 
 
 def transition(phase: LoopPhase, event: LoopEvent) -> Transition:
-    """Returns what ``event`` does in ``phase``. An event without a row in the table changes nothing."""
-    return TRANSITIONS.get((phase, event), Transition(phase))
+    """Returns what ``event`` does in ``phase``."""
+    if (phase, event) in TRANSITIONS:
+        return TRANSITIONS[phase, event]
+    note_missing_row(phase, event)
+    return Transition(phase)

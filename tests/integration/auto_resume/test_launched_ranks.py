@@ -176,7 +176,7 @@ def test_a_program_below_a_worker_starts_as_under_python_and_has_no_rank(tmp_pat
 
 DIES_AT_ONCE = """
 import copy, os
-from seamark._worker import canaries, launched
+from seamark._worker.activity import canaries; from seamark._worker.host import launched
 os.environ = copy.deepcopy(os.environ)  # as Dataset.map of the package datasets does
 launched.begin_training()
 canaries.worker_page("").watch_unwrapped_loop(True)
@@ -185,7 +185,7 @@ os.kill(os.getpid(), 9)
 """
 BECOMES_A_RANK = """
 import os, sys
-from seamark._worker import launched
+from seamark._worker.host import launched
 os.setuid(int(sys.argv[1]))
 print("refused:", launched.begin_training() or "no", launched.rank_memory() is not None)
 """

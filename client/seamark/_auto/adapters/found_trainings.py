@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from seamark._auto.run.script_run import RUN
+from seamark._auto.phases import REPLAY
+from seamark._auto.run.script_run import current_run
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.errors.hook_errors import has_failed, tell_unprotected
@@ -32,19 +33,22 @@ def has_found_trainer() -> bool:
 def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     """Marks the run as unprotected, and tells the user why it gets no snapshots."""
     note_found(is_trainer=is_trainer)
-    if is_trainer and RUN.parent and RUN.outputs.is_replaying:
+    run = current_run()
+    if is_trainer and run and run.parent and run.position.phase in REPLAY:
         abort_job(text := f"--resume-from: this training can't have the state of its parent, because {reason}")
         raise RestartAbort(text)
     tell_unprotected(f"this training runs without auto-resume, because {reason}")
-    RUN.leave_unprotected()
+    if run:
+        run.leave_unprotected()
 
 
 def tell_of_updates(place: str, why: str) -> None:
     """Warns about weight updates that happen outside any instrumented loop."""
     note_found(is_trainer=False)
     tell_unprotected(f"--auto-resume has found no training loop around {place}, so a failure repeats its steps. {why}")
-    if not RUN.trainings:
-        RUN.leave_unprotected()
+    run = current_run()
+    if run and not run.trainings:
+        run.leave_unprotected()
 
 
 def tell_that_nothing_is_found() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._auto.record.events import Note
-from seamark._auto.run.script_run import KILLS, RUN
+from seamark._auto.run.script_run import KILLS, ScriptRun
 from seamark._base.environment import LEAVE_OUT
 from seamark._state.variables.leave_out import left_out
 from seamark._torch.group import gather
@@ -43,9 +43,9 @@ class Kills(NamedTuple):
         return self._replace(total=self.total + 1) if is_again else Kills(job, reached, 1)
 
 
-def escape_leak(growing: Sequence[str], reached: int, *, leads_host: bool) -> None:
+def escape_leak(run: ScriptRun, growing: Sequence[str], reached: int, *, leads_host: bool) -> None:
     """Leaves out the ``growing`` variables if the run gets no further with them. Must be called on all ranks."""
-    kills = Kills(*RUN.notes.get(KILLS) or ())
+    kills = Kills(*run.notes.get(KILLS) or ())
     told = gather(([name for name in growing if not left_out().covers(name)], kills.is_trapped(reached)))
     if not (names := sorted({name for found, _ in told for name in found})):
         return
@@ -57,6 +57,6 @@ def escape_leak(growing: Sequence[str], reached: int, *, leads_host: bool) -> No
             f"or name it in {LEAVE_OUT}"
         )
         return
-    RUN.notes[KILLS] = note = list(kills.with_resume(RUN.record.job, reached))
+    run.notes[KILLS] = note = list(kills.with_resume(run.record.job, reached))
     if leads_host:
-        RUN.record.add(Note(KILLS, note))
+        run.record.add(Note(KILLS, note))

@@ -13,13 +13,13 @@ from torch import nn
 
 from seamark._auto.adapters import user_changes
 from seamark._auto.adapters.leaks import escape_leak
-from seamark._auto.files.outputs import RESUMED
 from seamark._auto.hooks import compiling, loggers
+from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
-from seamark._auto.record.events import DamagedRecord, Note, RunRecord, Stage, TrainingStarted, only, read_events
+from seamark._auto.record.events import RESUMED, DamagedRecord, Note, RunRecord, TrainingStarted, only, read_events
 from seamark._auto.record.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark._auto.record.parent import state_directory
-from seamark._auto.run.script_run import RANKS, RUN, UNPROTECTED
+from seamark._auto.run.script_run import RANKS, UNPROTECTED, ScriptRun, current_run
 from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
@@ -38,20 +38,22 @@ FAILED = 1
 """The exit code of a rank that asks for a restart."""
 
 
-def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]) -> dict[str, str]:
+def describe(
+    script: ScriptRun, objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]
+) -> dict[str, str]:
     """Computes ``RunFingerprint.built`` before the first step. Tensor shapes are checked separately, on restore."""
     built = {OF_TRIAL + name: repr(value) for name, value in loggers.parameters_of_trial().items()}
     models = [thing for thing in objects.values() if isinstance(thing, nn.Module)]
     optimizers = [thing for thing in objects.values() if isinstance(thing, torch.optim.Optimizer)]
     # A checkpoint or an earlier training has made these, and need not do so bit for bit again.
-    if RUN.outputs.own_checkpoints or any(optimizer.state for optimizer in optimizers):
+    if script.outputs.own_checkpoints or any(optimizer.state for optimizer in optimizers):
         return built
     layers = (layer for model in models for layer in model.modules() if type(layer).__module__.startswith("torch.nn."))
     built["the settings of the layers"] = f"#{names.checksum([layer.extra_repr() for layer in layers])}"
     for name, loader in loaders.items():
         with contextlib.suppress(Exception):  # a stream has no length
             built[f"the length of {name}"] = str(len(loader))
-    if not RUN.outputs.stage.finished_loops:
+    if script.position.stage <= stage_of_loop(0):
         weights = [weight for model in models for weight in model.parameters() if weight.ndim > 1]
         built[WEIGHTS] = f"#{digest_of_batch(weights[:: -1 - len(weights) // SAMPLED_WEIGHTS])}"
     return built | dict(settings)
@@ -59,25 +61,25 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
 
 def name_protected(what: str) -> None:
     """Tells the user to which loop or trainer auto-resume is attached, and which files are saved with its state."""
-    files = f"; {RUN.travel.description}" if RUN.travel and RUN.travel.description else ""
+    script = current_run()
+    files = f"; {script.travel.description}" if script and script.travel and script.travel.description else ""
     tell_user(f"auto-resume is attached to {what}{files}")
 
 
-def packed_files() -> PackedState:
+def packed_files(script: ScriptRun) -> PackedState:
     """Returns the snapshot entries for the script's files: what a resume needs to continue them, and the time."""
-    files = RUN.outputs.at_snapshot()
-    compiling.suggest_option()
-    RUN.record.catch_up()
+    files = script.outputs.at_snapshot()
+    compiling.suggest_option(script)
+    script.record.catch_up()
     return entries(**files) | entries(taken_at=time.time())
 
 
-class RecordedTraining(LoopRecord):
-    """The entry of one training loop in the run record. Without ``--auto-resume``, each trainer has its own record.
+class TrainerRecord(LoopRecord):
+    """The record that a trainer keeps beside its state. Without ``--auto-resume``, it is the only one.
 
     Args:
-        loop: as in `TrainingStarted`; None for a trainer.
         output, name: a trainer's output directory, and the name of its state's directory in that.
-        since: when the script has entered the loop, if that was earlier.
+        is_first: whether this is the job's first trainer, whose directory the user can choose.
 
     Attributes:
         directory: where the state is saved. Rank 0's value is used.
@@ -88,78 +90,45 @@ class RecordedTraining(LoopRecord):
 
     is_edited = False
 
-    def __init__(
-        self,
-        loop: tuple[str, int] | None,
-        output: str = "",
-        name: str = "",
-        *,
-        is_first: bool = False,
-        since: float = 0.0,
-    ) -> None:
-        self._output, self._since = output, since or time.time()
-        self._record = record = RUN.record if RUN.pid else RunRecord({".": os.getcwd()})
-        RUN.agree()
-        RUN.outputs.stop_hiding()
-        loop, known = loop or ("", len(RUN.trainings)), {each.loop: each for each in (*RUN.saved, *RUN.trainings)}
-        self._saved = saved = next((each for each in RUN.saved if each.loop == loop), None)
-        number, state = known[loop].number if loop in known else len(known), ""
-        was_there, of_run = saved is not None, RUN.directory
-        if own_rank() == 0:
-            if RUN.pid and not record.places:
-                of_run = directory.create(of_run, record.job)
-            # A trainer's output directory may have the state of the run's parent.
-            is_inside = loop[0] or RUN.parent
-            state = state_directory(of_run, number, loop)
-            state = state if is_inside else self._of_trainer(of_run, number, output, name, is_first)
-            # Lightning's state may be in the run's own directory.
-            was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
-        parents = [(each.directory, each.step) for each in RUN.parent.loops] if RUN.parent else []
-        parent = next(iter(parents[number:]), ("", 0)) if RUN.pid else None
-        files = RUN.travel.step_of_files(number) if RUN.travel and number >= len(RUN.saved) - 1 else None
-        told = gather((record.host, of_run, state, was_there, parent, files))
-        hosts, (_, of_run, self.directory, self.was_there, self.parent, _) = [host for host, *_ in told], told[0]
-        self.step_of_files = min((step for *_, step in told if step), default=None)
-        self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
-        place, output = (path and record.portable(urls.real(path)) for path in (self.directory, output))
-        self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
-        self._event.prefers_newer = name == names.DIRECTORY
-        self._event.fingerprint = saved.fingerprint if saved else None
-        if RUN.pid and not RUN.trainings:
-            self._add_place(of_run)
-            with directory.locking(of_run, record.job):
-                pass
-            if self._leads_host:
-                record.add(Note(RANKS, hosts.count(record.host)))
-        RUN.add_training(self._event, of_run)
+    def __init__(self, output: str, name: str, *, is_first: bool) -> None:
+        state = os.path.join(_chosen_directory(is_first) or output, name)
+        was_there = own_rank() == 0 and directory.exists(state)
+        record = RunRecord({".": os.getcwd()})
+        told = gather((record.host, state, was_there))
+        _, self.directory, self.was_there = told[0]
+        self._join(record, [host for host, *_ in told], TrainingStarted(0, ("", 0), "", output), name)
+
+    def _join(self, record: RunRecord, hosts: list[str], event: TrainingStarted, name: str) -> None:
+        """Completes ``event`` with the directory that the ranks agreed on. ``hosts`` has the host of each rank."""
+        self._record = record
+        self._leads_host = hosts.index(record.host) == own_rank()
+        self._event = event
+        event.directory = self.portable(self.directory)
+        event.output = event.output and self.portable(event.output)
+        event.prefers_newer = name == names.DIRECTORY
+        self.notes: dict[str, Any] = {}
 
     def open(self, *, has_begun: bool) -> None:
         """Reads the earlier notes, and adds this training loop to the record.
 
         Call it after the job has locked the directory, and before any state is read or saved.
         """
-        notes, is_apart = RUN.notes, not urls.real(self.directory).startswith(f"{RUN.directory}/") or not RUN.pid
-        if is_apart:
-            # Only the trainer's directory may have outlived the last host, so it has a copy of the record.
-            real = urls.real(self.directory)
-            if FROM_SCRATCH in os.environ and not has_begun:
-                if self._leads_host:
-                    directory.discard(real, self._record)
-                gather(None)
-            events = read_events(real)
-            notes = {note.name: note.value for note in only(Note, events)} | notes
-            own = [each for each in only(TrainingStarted, events) if each.directory == self._event.directory]
-            alike = [each for each in own if each.number == self._event.number] or own
-            self._event.fingerprint = next((each.fingerprint for each in reversed(alike) if each.fingerprint), None)
-            self._add_place(real)
-        self.notes = dict(notes)
-        if self._leads_host and self._saved is None:
+        self._read_beside_state(has_begun=has_begun)
+        if self._leads_host:
             self._record.add(self._event)
 
-    @property
-    def is_last_saved(self) -> bool:
-        """Whether no earlier attempt reached a later training loop than this one."""
-        return self._event.number >= len(RUN.saved) - 1
+    def _read_beside_state(self, *, has_begun: bool) -> None:
+        real = urls.real(self.directory)
+        if FROM_SCRATCH in os.environ and not has_begun:
+            if self._leads_host:
+                directory.discard(real, self._record)
+            gather(None)
+        events = read_events(real)
+        self.notes = {note.name: note.value for note in only(Note, events)}
+        own = [each for each in only(TrainingStarted, events) if each.directory == self._event.directory]
+        alike = [each for each in own if each.number == self._event.number] or own
+        self._event.fingerprint = next((each.fingerprint for each in reversed(alike) if each.fingerprint), None)
+        self._add_place(real)
 
     def note(self, name: str, value: Any) -> None:
         """Records a value for later attempts."""
@@ -170,27 +139,132 @@ class RecordedTraining(LoopRecord):
         return self._record.portable(urls.real(path))
 
     def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
+        """Records the number of ranks, which is all that this fingerprint has."""
+        self._record_fingerprint(RunFingerprint({}, {}, {}, world_size(), []))
+        self._name_local_files()
+
+    def _record_fingerprint(self, fingerprint: RunFingerprint) -> None:
+        if self._leads_host:
+            self._event.fingerprint = fingerprint if own_rank() == 0 else None
+            self._record.add(self._event)
+
+    def _name_local_files(self) -> None:
+        if urls.is_url(self.directory) and own_rank() == 0:
+            tell_user(
+                "the training state is saved to the bucket. Files that the script writes to this machine are lost if "
+                "the machine is lost"
+            )
+
+    @property
+    def how_to_restart(self) -> str:
+        """The clause that says how to discard the state that an earlier job has left."""
+        return f"to start again, remove {self.directory}"
+
+    def _add_place(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            if not urls.is_url(path):
+                os.makedirs(path, exist_ok=True)
+        if path not in self._record.places:
+            self._record.places.append(path)
+
+
+class RecordedTraining(TrainerRecord):
+    """The entry of one training loop in the record of the run ``script``. It passes the lifecycle's events to the run.
+
+    Args:
+        loop: as in `TrainingStarted`; None for a trainer.
+        since: when the script has entered the loop, if that was earlier.
+    """
+
+    def __init__(
+        self,
+        script: ScriptRun,
+        loop: tuple[str, int] | None,
+        output: str = "",
+        name: str = "",
+        *,
+        is_first: bool = False,
+        since: float = 0.0,
+    ) -> None:
+        self._script = script
+        self._output = output
+        self._since = since or time.time()
+        record = script.record
+        script.agree()
+        script.outputs.hidden.clear()
+        loop = loop or ("", len(script.trainings))
+        known = {each.loop: each for each in (*script.saved, *script.trainings)}
+        number = known[loop].number if loop in known else len(known)
+        self._saved = next((each for each in script.saved if each.loop == loop), None)
+        of_run = script.directory
+        state = ""
+        was_there = self._saved is not None
+        if own_rank() == 0:
+            if not record.places:
+                of_run = directory.create(of_run, record.job)
+            # A trainer's output directory may have the state of the run's parent.
+            if loop[0] or script.parent:
+                state = state_directory(of_run, number, loop)
+            else:
+                state = self._of_trainer(of_run, number, name, _chosen_directory(is_first))
+            # Lightning's state may be in the run's own directory.
+            was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
+        parents = [(each.directory, each.step) for each in script.parent.loops] if script.parent else []
+        parent = next(iter(parents[number:]), ("", 0))
+        files = script.travel.step_of_files(number) if script.travel and number >= len(script.saved) - 1 else None
+        told = gather((record.host, of_run, state, was_there, parent, files))
+        _, of_run, self.directory, self.was_there, self.parent, _ = told[0]
+        hosts = [host for host, *_ in told]
+        self.step_of_files = min((step for *_, step in told if step), default=None)
+        event = TrainingStarted(number, loop, "", output, script.identity, script.seed, script.command)
+        event.fingerprint = self._saved.fingerprint if self._saved else None
+        self._join(record, hosts, event, name)
+        if not script.trainings:
+            self._add_place(of_run)
+            with directory.locking(of_run, record.job):
+                pass
+            if self._leads_host:
+                record.add(Note(RANKS, hosts.count(record.host)))
+        script.add_training(event, of_run)
+
+    def open(self, *, has_begun: bool) -> None:
+        """Reads the earlier notes, and adds this training loop to the record, unless an earlier attempt has."""
+        if not urls.real(self.directory).startswith(f"{self._script.directory}/"):
+            # Only the trainer's directory may have outlived the last host, so it has a copy of the record.
+            self._read_beside_state(has_begun=has_begun)
+        self.notes |= self._script.notes
+        if self._leads_host and self._saved is None:
+            self._record.add(self._event)
+
+    @property
+    def is_last_saved(self) -> bool:
+        """Whether no earlier attempt reached a later training loop than this one."""
+        return self._event.number >= len(self._script.saved) - 1
+
+    def accept(self, run: TrainingRun, state: TrackedState, built: Mapping[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
-        RUN.cancel_at_exit(run.save_canceller)
-        built, self._first_settings, self._is_of_parent = dict(built), state.state.settings.first, run.is_of_parent
+        script = self._script
+        script.cancel_at_exit(run.save_canceller)
+        self._first_settings = state.state.settings.first
+        self._is_of_parent = run.is_of_parent
         if has_state and self._event.loop[0] and self._saved is None:
-            raise DamagedRecord(RUN.directory, f"it does not name the loop that has saved {self.directory}")
-        if has_state and RUN.outputs.own_checkpoints:
+            raise DamagedRecord(script.directory, f"it does not name the loop that has saved {self.directory}")
+        if has_state and script.outputs.own_checkpoints:
             # These are the checkpoint's settings, and no edit of the script that a note should name.
             state.state.settings.first = {}
-        if not has_state and RUN.pid:
+        if not has_state:
             self._restart_for_own_checkpoint()
-        sources = RUN.sources
+        sources = script.sources
         now = RunFingerprint(
-            built, dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
+            dict(built), dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
         )
         # Any setup may start from a parent.
-        is_judged = has_state and own_rank() == 0 and RUN.pid and not self._is_of_parent
+        is_judged = has_state and own_rank() == 0 and not self._is_of_parent
         before = saved = self._event.fingerprint if is_judged else None
-        if RUN.parent and self._is_of_parent:
-            before = RUN.parent.loops[self._event.number].fingerprint
+        if script.parent and self._is_of_parent:
+            before = script.parent.loops[self._event.number].fingerprint
         self._fingerprints = before, now
-        verdict, is_edited = gather((judge(saved, now) if saved else RunVerdict(False, ""), RUN.edits.has_any))[0]
+        verdict, is_edited = gather((judge(saved, now) if saved else RunVerdict(False, ""), script.edits.has_any))[0]
         self.is_edited = is_edited or self._is_of_parent
         if state.variables:
             state.variables.keeps_constants = self.is_edited
@@ -201,19 +275,18 @@ class RecordedTraining(LoopRecord):
                 "again, use --from-scratch, which deletes that state, or another --checkpoint-dir. To start a new run "
                 f"from that state{user_changes.resume_from(self._run_of_state)}"
             )
-        if RUN.pid and has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
-            user_changes.check_own_checkpoints(self.directory, run.step, Stage.training(self._event.number))
+        if has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
+            user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
         if own_rank() == 0 and verdict.text:
             tell_user("the run resumes, although these differ: " * verdict.is_other_run + verdict.text)
-        if own_rank() == 0 and RUN.pid and self.is_last_saved:
-            RUN.record_parent()
-            user_changes.name_skipped_steps(run.step)
-        if self._leads_host:
-            now.built = (saved.built if saved and not verdict.text else {}) | built
-            self._event.fingerprint = now if own_rank() == 0 else None
-            self._record.add(self._event)
-        if RUN.notes.get(UNPROTECTED):
-            RUN.note(UNPROTECTED, value=False)
+        if own_rank() == 0 and self.is_last_saved:
+            script.record_parent()
+            user_changes.name_skipped_steps(script, run.step)
+        if saved and not verdict.text:
+            now.built = saved.built | now.built
+        self._record_fingerprint(now)
+        if script.notes.get(UNPROTECTED):
+            script.note(UNPROTECTED, value=False)
         self._let_outputs_travel(run)
         if not has_state:
             self.resume(None, 0)
@@ -221,33 +294,29 @@ class RecordedTraining(LoopRecord):
     @property
     def _run_of_state(self) -> str:
         """The directory that ``--resume-from`` needs for this loop's state. A trainer's may be another command's."""
-        return RUN.directory if self._saved or self._event.loop[0] else self.directory
+        return self._script.directory if self._saved or self._event.loop[0] else self.directory
 
     @property
     def how_to_change(self) -> str:
         """The sentence that says how to continue this loop's state with other settings."""
-        if not RUN.pid:
-            return super().how_to_change
         return f"To continue with the new ones, stop this job. After that{user_changes.resume_from(self._run_of_state)}"
 
     def refuse(self) -> None:
         """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
-        RUN.outputs.undo()
-        RUN.remove_links(RUN.outputs.links)
+        self._script.outputs.undo()
+        self._script.remove_links(self._script.outputs.links)
 
     def _let_outputs_travel(self, run: TrainingRun) -> None:
-        if travel := RUN.travel:
+        script = self._script
+        if script.travel:
             with explained():
-                found = travel.begin_training(RUN.directory, self._output, self._since)
-            states = {each.number: self._record.absolute(each.directory) for each in RUN.trainings}
-            if dispatch_outputs(travel, run, self._record.host, found, [states[each] for each in sorted(states)]):
-                RUN.note(TRAVELS)
+                found = script.travel.begin_training(script.directory, self._output, self._since)
+            states = {each.number: self._record.absolute(each.directory) for each in script.trainings}
+            if dispatch_outputs(script.travel, run, self._record.host, found, [states[n] for n in sorted(states)]):
+                script.note(TRAVELS)
                 return
-        if urls.is_url(self.directory) and self._saved is None and own_rank() == 0:
-            tell_user(
-                "the training state is saved to the bucket. Files that the script writes to this machine are lost if "
-                "the machine is lost"
-            )
+        if self._saved is None:
+            self._name_local_files()
 
     def _restart_for_own_checkpoint(self) -> None:
         """Ends this attempt if the script's own checkpoint was hidden in favour of a state that can't be restored.
@@ -255,10 +324,11 @@ class RecordedTraining(LoopRecord):
         Training would start from step 0 and overwrite that checkpoint. Whether a state is complete and intact shows
         only here, when all ranks have read it.
         """
-        own = RUN.outputs.concealed_checkpoints(Stage.training(self._event.number)) if self.is_last_saved else []
+        stage = stage_of_loop(self._event.number)
+        own = self._script.outputs.hidden.missed_checkpoints(stage) if self.is_last_saved else []
         if path := next(filter(None, gather(own[-1] if own else "")), ""):
-            RUN.note(UNPROTECTED)
-            RUN.keep_state()
+            self._script.note(UNPROTECTED)
+            self._script.keep_state()
             # The first exit ends the other ranks, so all hosts need the note before it.
             gather(None)
             tell_user(
@@ -269,14 +339,16 @@ class RecordedTraining(LoopRecord):
 
     def before_restore(self, saved: Metadata, reached: int) -> None:
         """Leaves out variables that have exhausted the memory after earlier resumes."""
-        if RUN.pid and self.is_last_saved:
-            escape_leak(saved.get("variables", {}).get("growing", ()), reached, leads_host=self._leads_host)
+        if self.is_last_saved:
+            escape_leak(
+                self._script, saved.get("variables", {}).get("growing", ()), reached, leads_host=self._leads_host
+            )
 
     def after_restore(self, state: TrackedState, saved: Metadata, step: int) -> None:
         """Applies the user's changes to the state of a parent, and names those to any other."""
         before, now = self._fingerprints
-        if self._is_of_parent and self.is_last_saved:
-            user_changes.apply_changes(state, saved, before, now)
+        if self._script.parent and self._is_of_parent and self.is_last_saved:
+            user_changes.apply_changes(self._script.parent, state, saved, before, now)
             state.state.settings.first = self._first_settings
         else:
             user_changes.name_kept_constants(state)
@@ -286,89 +358,88 @@ class RecordedTraining(LoopRecord):
     @property
     def how_to_restart(self) -> str:
         """The clause that says how to discard the state that an earlier job has left."""
-        place = RUN.directory if self._event.loop[0] else self.directory
-        return f"to start again, remove {place}{' or use --from-scratch' if RUN.pid else ''}"
+        place = self._script.directory if self._event.loop[0] else self.directory
+        return f"to start again, remove {place} or use --from-scratch"
 
     def begin_rerun(self, snapshot_at: float) -> None:
         """Protects the outputs from the code that runs again with later weights."""
-        if RUN.pid:
-            RUN.outputs.begin_later_weights(snapshot_at)
+        self._script.begin_rerun(snapshot_at)
 
     def mark_unprotected(self) -> None:
         """Lets a later attempt see the script's own checkpoints."""
-        RUN.leave_unprotected()
+        self._script.leave_unprotected()
 
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
-        RUN.outputs.end_later_weights()
-        if not RUN.pid:
-            return
+        script = self._script
+        number = self._event.number
         if not self.is_last_saved:
-            RUN.outputs.repeat_steps()
+            script.repeat_steps()
             return
-        if RUN.travel and (self._is_of_parent or (saved is None and not self._event.number)):
-            RUN.travel.start_over()
-        if saved is not None:
-            if RUN.travel and not self._is_of_parent:
-                RUN.travel.resume((self._event.number, step), saved, RUN.outputs)
-            RUN.outputs.resume(saved, step, is_of_parent=self._is_of_parent)
+        if script.travel and (self._is_of_parent or (saved is None and not number)):
+            script.travel.start_over()
+        if saved is None:
+            script.start_over()
         else:
-            RUN.outputs.start_over()
+            script.resume(saved, number, step, is_of_parent=self._is_of_parent)
         if self._leads_host:
             self.note(RESUMED, step)
-        if saved is None and self._event.number == own_rank() == 0:
+        if saved is None and number == own_rank() == 0:
             if RESUME_FROM in os.environ:
                 tell_user("--resume-from names another of this command's trainings, so this one begins at step 0")
                 return
             with contextlib.suppress(OSError):
-                _name_finished(f"{os.path.dirname(RUN.directory)}/{RUN.identity}")
-                _name_unused(directory.unused_states(RUN.directory, self._record))
+                if not script.saved:
+                    _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
+                _name_unused(directory.unused_states(script.directory, self._record))
 
-    def _of_trainer(self, of_run: str, number: int, output: str, name: str, is_first: bool) -> str:
-        chosen = os.environ.get(TRAINER_DIR) if is_first else None
-        if self._saved and self._saved.output and not chosen and self._joins_first_output(self._saved, output):
-            return urls.relative(self._record.absolute(self._saved.directory))
-        usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
-        if urls.is_url(usual) and RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen:
-            return f"{of_run}/trainer-{number + 1}"
-        has_run_directory = bool(RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen)
-        if RUN.pid and not has_run_directory and not task:
+    def _of_trainer(self, of_run: str, number: int, name: str, chosen: str) -> str:
+        """Returns the directory for a trainer's state. ``chosen`` is the one that the user has named, if any."""
+        saved = self._saved
+        if saved and saved.output and not chosen and self._joins_first_output(saved):
+            return urls.relative(self._script.record.absolute(saved.directory))
+        usual = os.path.join(chosen or self._output, name)
+        in_run = f"{of_run}/trainer-{number + 1}"
+        task = names.task_of(os.environ)
+        has_run_directory = bool(os.environ.get(CHECKPOINT_DIR)) and not chosen
+        if has_run_directory and urls.is_url(usual):
+            return in_run
+        if not has_run_directory and not task:
             usual = finished.current(usual)
         is_of_old_release = directory.saved_at(usual) and not only(TrainingStarted, read_events(usual))
-        if is_of_old_release or not RUN.pid:
+        if is_of_old_release:
             return usual
         if has_run_directory:
-            return f"{of_run}/trainer-{number + 1}"
+            return in_run
         return finished.current(f"{usual}-{names.checksum(task):08x}") if task else usual
 
-    def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:
-        """Whether ``output`` is the trainer's original output directory, or differs from it only in a timestamp.
+    def _joins_first_output(self, saved: TrainingStarted) -> bool:
+        """Whether the trainer's output directory is its original one, or differs from it only in a timestamp.
 
-        In the second case, a local ``output`` is symlinked to the original.
+        In the second case, a local directory is symlinked to the original.
         """
-        first, new = self._record.absolute(saved.output), urls.real(output)
+        first = self._script.record.absolute(saved.output)
+        new = urls.real(self._output)
         if new == first:
             return True
-        if names.with_stamps(new, names.STAMP.findall(first)) != first or not RUN.has_state:
+        if names.with_stamps(new, names.STAMP.findall(first)) != first or not self._script.has_state:
             return False
         if urls.is_url(new):
             return True
         with contextlib.suppress(OSError):
             os.makedirs(first, exist_ok=True)
             os.makedirs(os.path.dirname(new), exist_ok=True)
-        if not RUN.outputs.link(new, first):
+        if not self._script.outputs.link(new, first):
             tell_user(f"the run's earlier output is in {first}, and its new output in {new}")
         return True
 
-    def _add_place(self, path: str) -> None:
-        with contextlib.suppress(OSError):
-            if not urls.is_url(path):
-                os.makedirs(path, exist_ok=True)
-        self._record.places += [path] * (path not in self._record.places)
+
+def _chosen_directory(is_first: bool) -> str:
+    return os.environ.get(TRAINER_DIR, "") if is_first else ""
 
 
 def _name_finished(name: str) -> None:
-    if not RUN.saved and (earlier := finished.latest(name)):
+    if earlier := finished.latest(name):
         tell_user(
             f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
             "one: --skip-if-finished would exit instead. To train the finished run further, stop this job. After that"

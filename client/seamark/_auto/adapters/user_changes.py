@@ -11,9 +11,9 @@ from collections.abc import Mapping
 
 from seamark._auto.files.edits import NAMED
 from seamark._auto.record import directory
-from seamark._auto.record.events import Stage
 from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
-from seamark._auto.run.script_run import RUN
+from seamark._auto.record.parent import Parent
+from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
 from seamark._base.environment import RESUME_STEP, SAME_RUN, SKIP_STEPS
 from seamark._base.exceptions import RestartAbort
@@ -37,12 +37,12 @@ def resume_from(run: str) -> str:
     return f"{RUN_WITH}--resume-from {shlex.quote(urls.relative(run))}"
 
 
-def check_own_checkpoints(place: str, step: int, stage: Stage) -> None:
+def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> None:
     """Raises RestartAbort if the user wants to go back to a checkpoint of the script, but ``place`` has a later step.
 
     Neither state is used or deleted on a guess. Call it when a job resumes the state of an earlier one.
     """
-    finding, goes_back = gather(_own_checkpoints(stage) if own_rank() == 0 else None)[0]
+    finding, goes_back = gather(_own_checkpoints(run, stage) if own_rank() == 0 else None)[0]
     if finding and RESUME_STEP not in os.environ:
         earlier = listed(sorted((each for each in directory.saved_steps(place) if each < step), reverse=True))
         cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)
@@ -54,28 +54,28 @@ def check_own_checkpoints(place: str, step: int, stage: Stage) -> None:
             )
         if own_rank() == 0:
             tell_user(f"{finding}, but the run resumes from Seamark's state of step {step}. {cures}")
-    if named := RUN.edits.visible():
-        RUN.note(NAMED, sorted({*RUN.notes.get(NAMED, ()), *map(RUN.record.portable, named)}))
+    if named := run.edits.visible():
+        run.note(NAMED, sorted({*run.notes.get(NAMED, ()), *map(run.record.portable, named)}))
 
 
-def _own_checkpoints(stage: Stage) -> tuple[str, bool]:
+def _own_checkpoints(run: ScriptRun, stage: int) -> tuple[str, bool]:
     """Describes what the user has done with the script's checkpoints. Also returns whether that asks to go back."""
-    edits, outputs = RUN.edits, RUN.outputs
+    edits = run.edits
     if loaded := sorted(map(os.path.relpath, edits.loaded)):
         return f"the edited script loads {some(loaded, ', ')}", edits.has_loaded_older()
     deleted = [*map(os.path.relpath, edits.deleted_checkpoints())]
     # A new machine names the files that it lacks by itself.
-    if not deleted or (RUN.travel and RUN.travel.has_arrived and not edits.is_new):
+    if not deleted or (run.travel and run.travel.has_arrived and not edits.is_new):
         return "", False
-    is_looked_for = bool(outputs.own_checkpoints or outputs.concealed_checkpoints(stage))
+    is_looked_for = bool(run.outputs.own_checkpoints or run.outputs.hidden.missed_checkpoints(stage))
     return f"the script's latest checkpoints are gone ({some(deleted, ', ')})", is_looked_for and edits.is_new
 
 
-def name_skipped_steps(step: int) -> None:
+def name_skipped_steps(run: ScriptRun, step: int) -> None:
     """Says which updates ``--skip-steps`` leaves out in a run that is at ``step``, unless an earlier start has."""
     text = os.environ.get(SKIP_STEPS, "")
-    if own_rank() == 0 and RUN.notes.get(SKIPPED, "") != text:
-        RUN.note(SKIPPED, text)
+    if own_rank() == 0 and run.notes.get(SKIPPED, "") != text:
+        run.note(SKIPPED, text)
         for steps in parse_step_ranges(text):
             if steps.start < step:
                 tell_user(
@@ -90,9 +90,10 @@ def _steps(steps: range) -> str:
     return f"step {steps[0]}" if len(steps) == 1 else f"the steps {steps[0]} to {steps[-1]}"
 
 
-def apply_changes(state: TrackedState, saved: Metadata, before: RunFingerprint | None, now: RunFingerprint) -> None:
+def apply_changes(
+    parent: Parent, state: TrackedState, saved: Metadata, before: RunFingerprint | None, now: RunFingerprint
+) -> None:
     """Applies the user's changes to the state that was just restored from the parent, and names them."""
-    assert RUN.parent is not None
     changes, failed = state.setup.apply(_setup_in(saved))
     # An object may have kept a new setting by itself, and so differ from its saved state.
     changed = state.setup.changed(_setup_in(saved))
@@ -108,7 +109,7 @@ def apply_changes(state: TrackedState, saved: Metadata, before: RunFingerprint |
         if WEIGHTS in built:
             failed.append("the new seed or initialization, because the weights and the RNG state are the parent's")
     if own_rank() == 0:
-        start = f"this run starts from step {RUN.parent.step} of {urls.relative(RUN.parent.run)}"
+        start = f"this run starts from step {parent.step} of {urls.relative(parent.run)}"
         tell_user(f"{start}. Changed: {'; '.join(changes)}" if changes else f"{start}, with the same settings")
     if files := sorted(os.path.normpath(path) for path in (*saved.get("updated_files", ()), *saved.get("streams", ()))):
         tell_user(f"these files of the parent are not taken back to the step of its checkpoint: {some(files, ', ')}")

@@ -67,7 +67,7 @@ class Edits:
         times = {}
         for path in self._checkpoints if self.loaded else ():
             with contextlib.suppress(OSError):
-                if self._journal.first[path].stage.is_training:
+                if self._journal.first[path].is_of_loop:
                     times[path] = os.path.getmtime(path)
         return bool(times) and not _is_within(max(times, key=times.__getitem__), self.loaded)
 
@@ -75,7 +75,7 @@ class Edits:
         """Returns rank 0's latest checkpoints of a numbered series, if they are gone and an earlier one is not."""
         series = defaultdict[int, list[str]](list)
         for path in self._checkpoints:
-            if (first := self._journal.first[path]).stage.is_training and not first.rank:
+            if (first := self._journal.first[path]).is_of_loop and not first.rank:
                 series[pattern_of(path)].append(path)
         for paths in series.values():
             gone = list(itertools.takewhile(lambda path: not os.path.lexists(path), reversed(paths)))

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 
-from seamark._auto.record.events import UPDATED, Event, Marked, Note, Wrote, only
+from seamark._auto.record.events import UPDATED, Event, Marked, Note, TrainingStarted, Wrote, only
 from seamark._auto.record.names import pattern_of
 
 NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.(lock|code/sources)$")
@@ -24,6 +25,8 @@ OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".pa
 MOST_NOTES, LARGEST_NOTE, LARGEST_FLAG = 16, 1 << 20, 64
 STREAMS, LARGEST_HEADER = (".gz", ".h5", ".hdf5", ".parquet", ".zip"), 2_048
 """The files that setup code may open for training to fill, and the size that they have until then."""
+CLOCK_SLACK = 2.0
+"""The tolerance in seconds for coarse file system timestamps."""
 DAY = re.compile(r"(20\d\d\D?)?\d\d\D?\d\d|\d\d")
 
 
@@ -39,6 +42,7 @@ class Journal:
     Attributes:
         first: the first write event of each path.
         marks: the set of paths for each value of ``Marked.mark``.
+        trainings, state_directories: the training loops that have begun, and where their states are.
         has_updated: whether any attempt has finished its setup code.
         initial_checkpoints: the checkpoints that setup code has saved as the first of a training loop's series, and
             the directories above them.
@@ -48,6 +52,9 @@ class Journal:
         self.first: dict[str, Wrote] = {}
         self.marks = defaultdict[str, set[str]](set)
         self.has_updated = any(note.name == UPDATED for note in only(Note, events))
+        self.trainings = only(TrainingStarted, events)
+        self.state_directories = [absolute(each.directory) for each in self.trainings]
+        self._began_at = min((event.at for event in events), default=math.inf) - CLOCK_SLACK
         self._last_stages: dict[str, int] = {}
         """For each path, the latest stage in which it or anything below it was written."""
         for mark in only(Marked, events):
@@ -59,11 +66,9 @@ class Journal:
             known.is_new |= event.is_new and event.stage == known.stage
             self._note_change(path, event.stage)
         # What training writes is an output, also if the code between two loops reads it.
-        self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.stage.is_training}
+        self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.is_of_loop}
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
-        self._last_writes = {
-            absolute(each.path) for each in last if each.stage.is_training and each.kind != "checkpoint"
-        }
+        self._last_writes = {absolute(each.path) for each in last if each.is_of_loop and each.kind != "checkpoint"}
         self.initial_checkpoints: set[str] = set()
         for path in self._first_of_series():
             self.initial_checkpoints.update((path, *ancestors(path)))
@@ -78,9 +83,9 @@ class Journal:
     def _first_of_series(self) -> Iterator[str]:
         """Yields the checkpoints of setup code whose names differ only in numbers from one of the following loop."""
         saves = {path: each for path, each in self.first.items() if each.kind == "checkpoint" and each.is_new}
-        series = {(each.phase, pattern_of(each.path)) for each in saves.values() if each.stage.is_training}
+        series = {(each.stage, pattern_of(each.path)) for each in saves.values() if each.is_of_loop}
         for path, each in saves.items():
-            if (each.phase + 1, pattern_of(each.path)) in series and path not in self.marks["input"]:
+            if (each.stage + 1, pattern_of(each.path)) in series and path not in self.marks["input"]:
                 yield path
 
     def has(self, path: str) -> bool:
@@ -90,6 +95,10 @@ class Journal:
     def is_changed_after(self, path: str, stage: int) -> bool:
         """Whether the run has written a path, or anything in it, in a later stage."""
         return self._last_stages.get(path, 0) > stage
+
+    def is_recent(self, path: str) -> bool:
+        """Whether anything has changed an existing path since the run began."""
+        return os.lstat(path).st_mtime >= self._began_at
 
     def is_log(self, path: str) -> bool:
         """Whether a file is a log, which is truncated to the restored step on resume."""
@@ -174,7 +183,7 @@ class Journal:
 
         A script that tests its recovery writes a tiny file just before it fails, so that it fails only once.
         """
-        if path not in self._last_writes or self.is_log(path) or not self.first[path].stage.is_training:
+        if path not in self._last_writes or self.is_log(path) or not self.first[path].is_of_loop:
             return False
         return is_tiny(path)
 

@@ -1,4 +1,4 @@
-"""Intercepts the script's calls to Python's and torch's file functions, and lets `Outputs` decide what they do.
+"""Intercepts the script's calls to Python's and torch's file functions, and does what the policy says.
 
 ``stat``, ``listdir`` and ``scandir`` are intercepted only in a process that reruns the script's setup code.
 """
@@ -16,14 +16,18 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from seamark._auto.files.aside import discard
+from seamark._auto.files.classifying import decide
 from seamark._auto.files.journal import NO_OUTPUT
+from seamark._auto.files.outputs import Outputs
+from seamark._auto.files.policy import Action, FileKind, Operation, action_for
 from seamark._auto.hooks import own_saves
+from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.patching import patch, patch_all
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
@@ -45,18 +49,18 @@ STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin"
 _installed: list[object] = []
 
 
-def install() -> None:
+def install(run: ScriptRun) -> None:
     """Installs the file hooks. Call it before the script starts, and again whenever the run is reopened."""
     hooks: list[tuple[Any, str, Callable[..., Any]]] = [
         (io, "open", _open), (os, "open", _open_descriptor), (os, "mkdir", _make_directory), (os, "symlink", _symlink),
         (os, "remove", _remove), (os, "unlink", _remove), (os, "rmdir", _remove), (shutil, "rmtree", _remove),
         (os, "rename", _rename), (os, "replace", _rename),
     ]  # fmt: skip
-    if RUN.outputs.is_replaying:
+    if run.position.phase in REPLAY:
         hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
     hooks = [each for each in hooks if each not in _installed]
     _installed.extend(hooks)
-    patch_all([(module, name, functools.partial(hook, getattr(module, name))) for module, name, hook in hooks])
+    patch_all([(module, name, functools.partial(hook, run, getattr(module, name))) for module, name, hook in hooks])
     for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
         supported.update(new for module, name, _ in hooks if (new := getattr(module, name)).__wrapped__ in supported)
 
@@ -66,19 +70,22 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
     save = getattr(owner, name)
 
     def save_unless_protected(*arguments: Any, **named: Any) -> Any:
-        given, outputs = arguments[1] if len(arguments) > 1 else named.get(path_name), RUN.outputs
+        given = arguments[1] if len(arguments) > 1 else named.get(path_name)
+        run = current_run()
         # pickle calls torch.save for each tensor, with a buffer.
-        if RUN.is_in_custom_loop and not isinstance(given, io.BytesIO):
+        if run is None or isinstance(given, io.BytesIO):
+            return save(*arguments, **named)
+        if run.is_in_custom_loop:
             STEPS.note_save()
-        if path := path_of_script(given):
-            outputs.make_again(path)
-            if outputs.is_protected(path, is_checkpoint=True):
+        if path := path_of_script(run, given):
+            run.outputs.make_again(path)
+            if decide(run.outputs, Operation.SAVE, path) is Action.DIVERT:
                 return None
-            outputs.first_reads.before_change(path, is_in_place=True)
-            outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
-            return own_saves.save_with_room(path, lambda: save(*arguments, **named))
-        if isinstance(given, io.BufferedWriter) and (path := path_of_script(given.name)):
-            own_saves.make_room(path)
+            run.outputs.first_reads.before_change(path, is_in_place=True)
+            run.outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
+            return own_saves.save_with_room(run, path, lambda: save(*arguments, **named))
+        if isinstance(given, io.BufferedWriter) and (path := path_of_script(run, given.name)):
+            own_saves.make_room(run, path)
         return save(*arguments, **named)
 
     patch(owner, name, save_unless_protected)
@@ -89,30 +96,33 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
     load = getattr(owner, name)
 
     def load_first_version(*arguments: Any, **named: Any) -> Any:
-        given, outputs = arguments[0] if arguments else named.get(path_name), RUN.outputs
-        is_open, is_watched = (
-            isinstance(given, io.BufferedReader),
-            outputs.is_replaying or not outputs.stage.is_training,
-        )
-        if is_watched and (path := path_of_script(getattr(given, "name", "") if is_open else given)):
-            if not is_open and (kept := outputs.first_version(path)):
+        given = arguments[0] if arguments else named.get(path_name)
+        run = current_run()
+        if run is None:
+            return load(*arguments, **named)
+        outputs = run.outputs
+        is_open = isinstance(given, io.BufferedReader)
+        if run.position.phase in NEW_LOOP:
+            if not is_open and _last_part(given) in outputs.own_names:
+                _before_step_reads(outputs, path_of_script(run, given))
+        elif path := path_of_script(run, getattr(given, "name", "") if is_open else given):
+            reads_first = not is_open and decide(outputs, Operation.LOAD, path) is Action.READ_FIRST
+            if reads_first and (kept := outputs.first_version(path)):
                 named.pop(path_name, None)
                 return load(kept, *arguments[1:], **named)
-            RUN.before_read(path)
+            run.before_read(path)
             outputs.before_load(path)
-        elif not is_open and _last_part(given) in outputs.own_names and outputs.is_own(path := path_of_script(given)):
-            outputs.writers.before_step_reads(path)
         return load(*arguments, **named)
 
     patch(owner, name, load_first_version)
 
 
-def path_of_script(given: Any, *, follows: bool = True) -> str:
+def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True) -> str:
     """Returns the real path of a hook's argument, or an empty string if the run ignores this call.
 
     Call it directly from the hook, because it inspects the stack.
     """
-    if not isinstance(given, str | os.PathLike) or not RUN.outputs.is_on or os.getpid() != RUN.pid:
+    if not isinstance(given, str | os.PathLike) or not run.watches_files or not run.is_in_script:
         return ""
     is_direct = True
     for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe(2)), DEEPEST):
@@ -138,32 +148,36 @@ def _last_part(path: Any) -> str:
 # --- reading -----------------------------------------------------------------------------------------------
 
 
-def _stat(original: Original, path: Any, **named: Any) -> Any:
-    is_candidate = (names := RUN.outputs.hidden_names) and _last_part(path) in names and named.get("dir_fd") is None
-    if is_candidate and RUN.outputs.is_hidden(path_of_script(path, follows=False)):
+def _stat(run: ScriptRun, original: Original, path: Any, **named: Any) -> Any:
+    names = run.outputs.hidden.names
+    is_candidate = names and _last_part(path) in names and named.get("dir_fd") is None
+    if is_candidate and decide(run.outputs, Operation.LOOK, path_of_script(run, path, follows=False)) is Action.HIDE:
         raise FileNotFoundError(errno.ENOENT, HIDDEN, path)
     return original(path, **named)
 
 
-def _list(original: Original, path: Any = ".") -> Any:
+def _list(run: ScriptRun, original: Original, path: Any = ".") -> Any:
     names = original(path)
-    if _may_hide(names) and (directory := path_of_script(path)):
-        hidden = RUN.outputs.hidden_in(directory, names)
-        return [name for name in names if name not in hidden]
+    hidden = run.outputs.hidden.names
+    may_hide = hidden and ("_seamark" in names or not hidden.isdisjoint(names))
+    if may_hide and (directory := path_of_script(run, path)):
+        omitted = _omitted(run.outputs, directory, names)
+        return [name for name in names if name not in omitted]
     return names
 
 
-def _scan(original: Original, path: Any = ".") -> Any:
-    if RUN.outputs.hidden_names and (directory := path_of_script(path)) and RUN.outputs.journal.has(directory):
+def _scan(run: ScriptRun, original: Original, path: Any = ".") -> Any:
+    if run.outputs.hidden.names and (directory := path_of_script(run, path)) and run.outputs.journal.has(directory):
         entries = list(original(path))
-        hidden = RUN.outputs.hidden_in(directory, [entry.name for entry in entries])
-        return _Entries(entry for entry in entries if entry.name not in hidden)
+        omitted = _omitted(run.outputs, directory, [entry.name for entry in entries])
+        return _Entries(entry for entry in entries if entry.name not in omitted)
     return original(path)
 
 
-def _may_hide(names: list[Any]) -> bool:
-    hidden = RUN.outputs.hidden_names
-    return bool(hidden) and ("_seamark" in names or not hidden.isdisjoint(names))
+def _omitted(outputs: Outputs, directory: str, names: list[str]) -> set[str]:
+    """Returns the names that a listing leaves out. They are classified together, which reads the record only once."""
+    action = action_for(outputs.position.phase, lambda kind: kind is FileKind.FUTURE, Operation.LIST)
+    return outputs.hidden.in_listing(directory, names) if action is Action.HIDE else set()
 
 
 class _Entries(contextlib.ExitStack):
@@ -180,153 +194,223 @@ class _Entries(contextlib.ExitStack):
         return next(self._entries)
 
 
-def _may_concern_run(name: str) -> bool:
+def _may_concern_run(run: ScriptRun, name: str) -> bool:
     """Whether a file name may be an output or a configuration file.
 
     The check is cheap, because setup code may open every file of a dataset.
     """
-    return name in RUN.outputs.own_names or (
-        name.endswith(CONFIGURATIONS) and len(RUN.sources.checksums) < MOST_SOURCES
-    )
+    is_source = name.endswith(CONFIGURATIONS) and len(run.sources.checksums) < MOST_SOURCES
+    return is_source or name in run.outputs.own_names
 
 
-def _before_read(path: str, given: Any) -> None:
-    RUN.before_read(path)
-    if RUN.outputs.is_hidden(path):
+def _before_step_reads(outputs: Outputs, path: str) -> None:
+    if outputs.is_own(path):
+        outputs.writers.before_step_reads(path)
+
+
+def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
+    """Returns what code outside of a training loop opens if it reads ``given``, whose real path is ``path``."""
+    outputs = run.outputs
+    run.before_read(path)
+    action = decide(outputs, Operation.READ, path)
+    if action is Action.HIDE:
         raise FileNotFoundError(errno.ENOENT, HIDDEN, given)
-    if RUN.outputs.is_own(path):
+    if outputs.is_own(path):
         # A script may read the copy of its configuration back.
         if not path.endswith((".yaml", ".yml")):
-            RUN.outputs.add_input(path)
+            outputs.add_input(path)
     elif path.endswith(CONFIGURATIONS) and os.path.isfile(path):
         with contextlib.suppress(OSError), io.FileIO(path) as file:
-            RUN.add_source(path, file.read(LARGEST_SOURCE))
+            run.add_source(path, file.read(LARGEST_SOURCE))
+    if action is Action.READ_FIRST:
+        return outputs.first_version(path) or given
+    return given
 
 
 # --- writing -----------------------------------------------------------------------------------------------
 
 
-def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
-    outputs = RUN.outputs
+def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
+    outputs = run.outputs
     if sys._getframe(1).f_globals.get("__name__") == "numpy._core.memmap":
-        if "+" in mode and (path := path_of_script(file)):
+        if "+" in mode and (path := path_of_script(run, file)):
             outputs.writers.before_update(path, "mapped", empties="w" in mode)
-        return original(file, mode, *more, **named)
-    if not isinstance(mode, str) or "r" in mode:
-        if "+" in str(mode):
-            if _last_part(file) in outputs.own_names and (path := path_of_script(file)):
-                outputs.seals.before_write(path)
-                outputs.writers.before_update(path, "reopened", empties=False)
-        elif outputs.stage.is_training:
-            if _last_part(file) in outputs.own_names and outputs.is_own(path := path_of_script(file)):
-                outputs.writers.before_step_reads(path)
-        elif _may_concern_run(_last_part(file)) and (path := path_of_script(file)):
-            _before_read(path, file)
-            file = outputs.first_version(path) or file
-        return original(file, mode, *more, **named)
-    if "opener" in named or len(more) > 5 or not (path := path_of_script(file)):
+    elif isinstance(mode, str) and "r" not in mode:
+        if "opener" not in named and len(more) <= 5 and (path := path_of_script(run, file)):
+            if ".tfevents." in path and not more:
+                # tensorboardX flushes every two minutes, so a kill would take the points of many finished steps.
+                named.setdefault("buffering", 0)
+            writing = _classify_writing(run, path, mode, sys._getframe(1).f_code.co_filename)
+            action = _prepare_writing(run, writing)
+            open_file = functools.partial(original, file, writing.mode, *more, **named)
+            if action is Action.DIVERT:
+                return outputs.divert(writing.path, lambda opener: open_file(opener=opener))
+            is_new = not os.path.lexists(writing.path)
+            opened = open_file(opener=_appending) if action is Action.APPEND else open_file()
+            outputs.add(writing.path, "text" if ".tfevents." in writing.path else writing.kind, is_new=is_new)
+            if writing.may_be_log:
+                outputs.logs.add_file(writing.path, writing.mode, opened, is_new=is_new)
+            return opened
         outputs.writers.ignore(file)
-        return original(file, mode, *more, **named)
+    elif "+" in str(mode):
+        if _last_part(file) in outputs.own_names and (path := path_of_script(run, file)):
+            outputs.seals.before_write(path)
+            outputs.writers.before_update(path, "reopened", empties=False)
+    elif run.position.phase in IN_LOOP:
+        if _last_part(file) in outputs.own_names:
+            _before_step_reads(outputs, path_of_script(run, file))
+    elif _may_concern_run(run, _last_part(file)) and (path := path_of_script(run, file)):
+        file = _file_to_read(run, path, file)
+    return original(file, mode, *more, **named)
 
-    kind: Kind = "text" if "b" not in mode else "checkpoint" if path.endswith(STATES) else "binary"
-    if ".tfevents." in path and not more:
-        # tensorboardX flushes every two minutes, so a kill would take the points of many finished steps.
-        named.setdefault("buffering", 0)
-    if kind == "text" and outputs.link_to_first(path, kind):
+
+class _OpenForWriting(NamedTuple):
+    """A call of ``open`` with "w", "a" or "x", as it is carried out."""
+
+    path: str
+    mode: str
+    kind: Kind
+    may_be_log: bool
+
+
+def _classify_writing(run: ScriptRun, path: str, mode: str, caller: str) -> _OpenForWriting:
+    """Describes a call of ``open`` from the source file ``caller``. A new name of an earlier output leads to that."""
+    outputs = run.outputs
+    kind: Kind = "text"
+    if "b" in mode:
+        kind = "checkpoint" if path.endswith(STATES) else "binary"
+    elif decide(outputs, Operation.CREATE, path) is Action.LINK and outputs.link_to_first(path, kind):
         path = outputs.links[path]
-    mode = mode.replace("x", "w") if outputs.is_hidden(path) else mode
-    outputs.make_again(path)
+    if decide(outputs, Operation.LOOK, path) is Action.HIDE:
+        mode = mode.replace("x", "w")
     # A library's binary stream, such as gzip's, can't be continued at any byte.
-    is_plain = has_hooks(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
+    is_plain = has_hooks(caller) and threading.current_thread().name == "MainThread"
     # fsspec opens all files as binary. A trainer's integration looks after that trainer's tables.
-    is_table = path.endswith(".csv") and RUN.is_in_custom_loop
-    may_be_log = kind == "text" or is_table or is_plain
+    is_table = path.endswith(".csv") and run.is_in_custom_loop
+    return _OpenForWriting(path, mode, kind, kind == "text" or is_table or is_plain)
+
+
+def _prepare_writing(run: ScriptRun, writing: _OpenForWriting) -> Action:
+    """Asks the policy how the file is opened, and does what has to come before that."""
+    outputs = run.outputs
+    path, mode, kind, may_be_log = writing
+    outputs.make_again(path)
     is_table_of_trainer = path.endswith(".csv") and not may_be_log
     if ".tfevents." not in path and not is_table_of_trainer:
         outputs.writers.before_write(path, kind, appends="a" in mode, may_be_log=may_be_log)
-    if outputs.is_replaying and may_be_log and ("a" in mode or outputs.journal.is_log(path)):
+    action = Action.PASS
+    if may_be_log:
+        action = decide(outputs, Operation.EXTEND if "a" in mode else Operation.REOPEN, path)
+    if action is Action.APPEND:
         outputs.logs.spare(path)
-        named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
-    elif "w" in mode and outputs.is_protected(path, is_checkpoint=kind == "checkpoint"):
-        return outputs.divert(path, lambda opener: original(file, mode, *more, **named, opener=opener))
-    elif "w" in mode and path.endswith(".json"):
-        # A file that a set-up writes again and again has its progress.
-        outputs.add_input(path)
+    elif "w" in mode:
+        if decide(outputs, Operation.SAVE if kind == "checkpoint" else Operation.WRITE, path) is Action.DIVERT:
+            return Action.DIVERT
+        if path.endswith(".json"):
+            # Setup code may keep its progress in a file that it writes again and again.
+            outputs.add_input(path)
     if "w" in mode:
         outputs.first_reads.before_change(path, is_in_place=True)
     if kind == "checkpoint":
-        own_saves.make_room(path)
-    is_new, opened = not os.path.lexists(path), original(file, mode, *more, **named)
-    outputs.add(path, "text" if ".tfevents." in path else kind, is_new=is_new)
-    if may_be_log:
-        outputs.logs.add_file(path, mode, opened, is_new=is_new)
-    return opened
+        own_saves.make_room(run, path)
+    return action
 
 
-def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **named: Any) -> Any:
+def _appending(name: str, flags: int) -> int:
+    return os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
+
+
+def _open_descriptor(run: ScriptRun, original: Original, path: Any, flags: int, *more: Any, **named: Any) -> Any:
+    outputs = run.outputs
     writes = flags & (os.O_CREAT | os.O_TRUNC) and not flags & os.O_APPEND and named.get("dir_fd") is None
-    if not writes or not (real := path_of_script(path)):
+    real = path_of_script(run, path) if writes else ""
+    if not real:
         if writes:
-            RUN.outputs.writers.ignore(path)
+            outputs.writers.ignore(path)
         return original(path, flags, *more, **named)
-    if RUN.outputs.is_hidden(real):
+    if decide(outputs, Operation.LOOK, real) is Action.HIDE:
         flags &= ~os.O_EXCL
-    RUN.outputs.make_again(real)
-    if flags & os.O_TRUNC and RUN.outputs.stage.is_training and RUN.outputs.is_protected(real):
+    outputs.make_again(real)
+    if flags & os.O_TRUNC and decide(outputs, Operation.TRUNCATE, real) is Action.DIVERT:
         return memfd_create("discarded")
-    is_new, descriptor = not os.path.lexists(real), original(path, flags, *more, **named)
-    RUN.outputs.add(real, "text", is_new=is_new)
-    RUN.outputs.writers.streams.note_descriptor(real)
+    is_new = not os.path.lexists(real)
+    descriptor = original(path, flags, *more, **named)
+    outputs.add(real, "text", is_new=is_new)
+    outputs.writers.streams.note_descriptor(real)
     return descriptor
 
 
-def _make_directory(original: Original, path: Any, *more: Any, **named: Any) -> None:
-    outputs, real = RUN.outputs, path_of_script(path, follows=False) if named.get("dir_fd") is None else ""
-    if real and outputs.link_to_first(real, "directory"):
-        return
-    is_again = real and outputs.make_again(real)
-    if outputs.is_link(real):
-        outputs.make_again(os.path.realpath(real))
-    # In a repeated step, an empty directory may be the script's sign that it has been here.
-    if not (is_again and os.path.isdir(real) and (outputs.is_replaying or os.listdir(real))):
+def _make_directory(run: ScriptRun, original: Original, path: Any, *more: Any, **named: Any) -> None:
+    outputs = run.outputs
+    real = path_of_script(run, path, follows=False) if named.get("dir_fd") is None else ""
+    if not real:
         original(path, *more, **named)
-        if real:
-            outputs.add(real, "directory", is_new=True)
+        return
+    if decide(outputs, Operation.CREATE, real) is Action.LINK and outputs.link_to_first(real, "directory"):
+        return
+    outputs.prepare_write(real)
+    if outputs.is_link(real):
+        outputs.prepare_write(os.path.realpath(real))
+    action = decide(outputs, Operation.MAKE_FOLDER, real)
+    outputs.hidden.make_again(real)
+    if outputs.is_link(real):
+        outputs.hidden.make_again(os.path.realpath(real))
+    if action is Action.PASS:
+        original(path, *more, **named)
+        outputs.add(real, "directory", is_new=True)
 
 
-def _symlink(original: Original, src: Any, dst: Any, *more: Any, **named: Any) -> None:
-    path = path_of_script(dst, follows=False) if named.get("dir_fd") is None else ""
-    if not (path and RUN.outputs.make_again(path) and RUN.outputs.is_replaying and os.path.islink(path)):
+def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any, **named: Any) -> None:
+    outputs = run.outputs
+    path = path_of_script(run, dst, follows=False) if named.get("dir_fd") is None else ""
+    if not path:
         original(src, dst, *more, **named)
-        if path:
-            RUN.outputs.add(path, "text", is_new=True)
+        return
+    outputs.prepare_write(path)
+    action = decide(outputs, Operation.MAKE_LINK, path)
+    outputs.hidden.make_again(path)
+    if action is Action.PASS:
+        original(src, dst, *more, **named)
+        outputs.add(path, "text", is_new=True)
 
 
-def _remove(original: Original, path: Any, *more: Any, **named: Any) -> None:
-    if real := path_of_script(path, follows=False) if named.get("dir_fd") is None else "":
-        if RUN.outputs.is_link(real):
-            path = real = os.path.realpath(real)
-        if RUN.outputs.remove_for_setup(real) or RUN.outputs.must_stay(real) or RUN.outputs.before_removal(real):
-            return
-    original(path, *more, **named)
+def _remove(run: ScriptRun, original: Original, path: Any, *more: Any, **named: Any) -> None:
+    outputs = run.outputs
+    real = path_of_script(run, path, follows=False) if named.get("dir_fd") is None else ""
+    if outputs.is_link(real):
+        path = real = os.path.realpath(real)
+    action = decide(outputs, Operation.REMOVE, real) if real else Action.PASS
+    if action is Action.SET_ASIDE:
+        outputs.writers.updates.set_aside(real)
+    elif action is Action.SKIP:
+        outputs.skip_removal(real)
+    else:
+        if real and os.path.lexists(real):
+            outputs.before_removal(real)
+        original(path, *more, **named)
 
 
-def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
-    outputs, source, target = RUN.outputs, path_of_script(src, follows=False), path_of_script(dst, follows=False)
+def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any) -> None:
+    outputs = run.outputs
+    source = path_of_script(run, src, follows=False)
+    target = path_of_script(run, dst, follows=False)
     if named or not source or not target:
         original(src, dst, **named)
         return
     if outputs.is_link(source):
         src = source = os.path.realpath(source)
     outputs.make_again(target)
-    is_done = outputs.stage > 0 and source in outputs.journal.first and target in outputs.journal.first
-    if outputs.must_stay(source) or (is_done and not os.path.lexists(source) and os.path.lexists(target)):
+    is_new = not os.path.lexists(target)
+    replaces_output = not is_new and target in outputs.journal.first
+    if decide(outputs, Operation.REPLACE if replaces_output else Operation.RENAME, source) is Action.SKIP:
         return
-    kind: Kind = "directory" if os.path.isdir(source) else "checkpoint" if target.endswith(STATES) else "binary"
-    if outputs.is_protected(target, is_checkpoint=kind != "binary") and outputs.is_fresh(source):
+    kind: Kind = "checkpoint" if target.endswith(STATES) else "binary"
+    if os.path.isdir(source):
+        kind = "directory"
+    action = decide(outputs, Operation.WRITE if kind == "binary" else Operation.SAVE, target)
+    if action is Action.DIVERT and outputs.is_fresh(source):
         discard(source)
         return
-    is_new = not os.path.lexists(target)
     for path in (source, target):
         outputs.before_leaving(path)
     original(src, dst)

@@ -14,7 +14,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from seamark._auto.run.script_run import RUN
+from seamark._auto.files.classifying import decide
+from seamark._auto.files.policy import Action, Operation
+from seamark._auto.phases import IN_LOOP, REPLAY
+from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import RESUME_STEP
 from seamark._base.patching import after_call, patch
@@ -58,24 +61,26 @@ def _apply(name: str, apply: Callable[[Any], object]) -> None:
         apply(sys.modules[name])
 
 
-def _next_run(library: str) -> tuple[str, str | None]:
+def _next_run(script: ScriptRun, library: str) -> tuple[str, str | None]:
     """Returns the `Note` name for the logger run that the script is opening, and its earlier id, if any."""
-    if RUN.pid != os.getpid() or (RUN.outputs.stage.is_training and _counts[library]):
+    if not script.is_in_script or (script.position.phase in IN_LOOP and _counts[library]):
         # A restart skips the earlier iterations of the loop, so the runs that it opens can't be counted.
         return "", None
     _counts[library] += 1
-    name = f"{library} run {_counts[library]} of rank {RUN.record.rank}"
-    return name, RUN.notes.get(name) if RUN.has_state and RUN.is_repeated else None
+    name = f"{library} run {_counts[library]} of rank {script.record.rank}"
+    return name, script.notes.get(name) if script.has_state and script.is_repeated else None
 
 
 def _patch_wandb(wandb: Any) -> None:
     original = wandb.init
 
     def init(*arguments: Any, **named: Any) -> Any:
-        if wandb.run is not None and not named.get("reinit"):
+        script = current_run()
+        if script is None or (wandb.run is not None and not named.get("reinit")):
             return original(*arguments, **named)
-        (name, first), settings = _next_run("wandb"), named.get("settings") or {}
-        first, new_at = _after_rollback(name, first) if first else (None, 0)
+        name, first = _next_run(script, "wandb")
+        settings = named.get("settings") or {}
+        first, new_at = _after_rollback(script, name, first) if first else (None, 0)
 
         def given(option: str, setting: str) -> Any:
             value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, None)
@@ -96,27 +101,27 @@ def _patch_wandb(wandb: Any) -> None:
             if first and (text := _wandb_note(first, run.id, new_at)):
                 tell_user(text)
             # The old run stays the current one until the rollback has happened.
-            RUN.note(*((f"{name} {LATER_RUN}", [new_at, run.id]) if new_at else (name, run.id)))
+            script.note(*((f"{name} {LATER_RUN}", [new_at, run.id]) if new_at else (name, run.id)))
         return run
 
     patch(wandb, "init", init)
 
 
-def _after_rollback(name: str, first: str) -> tuple[str, int]:
+def _after_rollback(script: ScriptRun, name: str, first: str) -> tuple[str, int]:
     """Returns the id of the current W&B run, and the step of a ``--resume-step`` that needs a new run, or 0.
 
     W&B drops points below a run's last step, and can rewind a run only in a preview that not all servers have.
     """
-    step, later = RUN.notes.get(f"{name} {LATER_RUN}") or (0, "")
-    if step and _has_gone_back(step):
-        RUN.note(name, first := later)
+    step, later = script.notes.get(f"{name} {LATER_RUN}") or (0, "")
+    if step and _has_gone_back(script, step):
+        script.note(name, first := later)
     # A scheduler repeats the option, which then has no effect. A trainer opens its loggers after the rollback.
     wanted = int(os.environ.get(RESUME_STEP) or 0)
-    return first, wanted if wanted and (wanted != step or not _has_gone_back(wanted)) else 0
+    return first, wanted if wanted and (wanted != step or not _has_gone_back(script, wanted)) else 0
 
 
-def _has_gone_back(step: int) -> bool:
-    stores = (any_store(RUN.record.absolute(each.directory)) for each in RUN.saved)
+def _has_gone_back(script: ScriptRun, step: int) -> bool:
+    stores = (any_store(script.record.absolute(each.directory)) for each in script.saved)
     return any(ROLLBACK.format(step=step) in store.listing().objects for store in stores)
 
 
@@ -146,7 +151,10 @@ def _patch_mlflow(module: Any) -> None:
     create, log_one, log_many = kind.create_run, kind.log_param, kind.log_batch
 
     def create_run(client: Any, *arguments: Any, **named: Any) -> Any:
-        name, first = _next_run("mlflow")
+        script = current_run()
+        if script is None:
+            return create(client, *arguments, **named)
+        name, first = _next_run(script, "mlflow")
         if first:
             try:
                 client.update_run(first, status="RUNNING")
@@ -156,7 +164,7 @@ def _patch_mlflow(module: Any) -> None:
                 tell_user(f"MLflow can't continue its run {first}, and begins another one: {error.error_code}")
         run = create(client, *arguments, **named)
         if name:
-            RUN.note(name, run.info.run_id)
+            script.note(name, run.info.run_id)
         return run
 
     # MLflow refuses a second value of a parameter, such as the new name of the output directory.
@@ -180,16 +188,19 @@ def _patch_tensorboard(module: Any) -> None:
     kind, add = module.EventFileWriter, module.EventFileWriter.add_event
 
     def add_event(writer: Any, event: Any) -> None:
-        outputs = RUN.outputs
-        is_repeated = outputs.is_replaying and outputs.has_training and RUN.has_state and event.HasField("summary")
-        if not is_repeated or os.path.realpath(writer.get_logdir()) not in map(
-            os.path.dirname, outputs.journal.marks["events"]
-        ):
-            add(writer, event)
+        run = current_run()
+        # The phase comes first, because a step must not pay for resolving the path.
+        if run and run.position.phase in REPLAY and run.has_state and event.HasField("summary"):
+            directory = os.path.realpath(writer.get_logdir())
+            if decide(run.outputs, Operation.LOG_POINT, directory) is Action.SKIP:
+                return
+        add(writer, event)
 
     def follow(writer: Any) -> None:
-        if RUN.pid == os.getpid() and os.path.isfile(path := getattr(writer, "_file_name", "")):
-            RUN.outputs.logs.add_event_file(os.path.realpath(path), writer)
+        run = current_run()
+        path = getattr(writer, "_file_name", "")
+        if run and run.is_in_script and os.path.isfile(path):
+            run.outputs.logs.add_event_file(os.path.realpath(path), writer)
 
     patch(kind, "add_event", add_event)
     after_call(kind, "__init__", follow)
@@ -198,10 +209,12 @@ def _patch_tensorboard(module: Any) -> None:
 
 def _name_partial_curves(reader: Any) -> None:
     """Warns if an ``EventAccumulator`` reads a single file in a directory that an earlier attempt has written to."""
-    if RUN.pid != os.getpid() or not os.path.isfile(path := getattr(reader, "path", "")):
+    run = current_run()
+    path = getattr(reader, "path", "")
+    if run is None or not run.is_in_script or not os.path.isfile(path):
         return
     directory = os.path.dirname(os.path.realpath(path))
-    if any(os.path.dirname(each) == directory and os.path.exists(each) for each in RUN.outputs.journal.marks["events"]):
+    if any(os.path.dirname(each) == directory and os.path.exists(each) for each in run.outputs.journal.marks["events"]):
         tell_user(
             f"the script reads a single file of TensorBoard in {os.path.relpath(directory)}, where each restart has "
             "begun a new one. A plot of that file has only a part of the curves, but TensorBoard shows them whole"

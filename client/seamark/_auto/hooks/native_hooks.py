@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from typing import Any
 
 from seamark._auto.hooks.file_hooks import path_of_script
-from seamark._auto.run.script_run import RUN
+from seamark._auto.phases import IN_LOOP
+from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.patching import patch
 from seamark._base.user_code import has_hooks
@@ -28,10 +28,11 @@ def _patch_sqlite() -> None:
         given = arguments[0] if arguments else named.get("database")
         # The database of a library, such as an Optuna study, also has other runs.
         is_file = has_hooks(sys._getframe(1).f_code.co_filename) and not str(given).startswith((":memory:", "file:"))
-        if is_file and given and (path := path_of_script(given)):
-            RUN.outputs.writers.before_update(path, "database", empties=False)
-        else:
-            RUN.outputs.writers.ignore(str(given).partition("?")[0])
+        run = current_run()
+        if run and is_file and given and (path := path_of_script(run, given)):
+            run.outputs.writers.before_update(path, "database", empties=False)
+        elif run:
+            run.outputs.writers.ignore(str(given).partition("?")[0])
         return original(*arguments, **named)
 
     patch(module, "connect", connect)
@@ -44,8 +45,9 @@ def _patch_h5py() -> None:
         original = kind.__init__
 
         def open_file(file: Any, name: Any, mode: Any = "r", *more: Any, **named: Any) -> None:
-            if mode not in ("r", None) and isinstance(name, str | os.PathLike) and (path := path_of_script(name)):
-                RUN.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
+            run = current_run()
+            if run and mode not in ("r", None) and (path := path_of_script(run, name)):
+                run.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
             original(file, name, mode, *more, **named)
 
         patch(kind, "__init__", open_file)
@@ -55,10 +57,11 @@ def _patch_parquet() -> None:
     original = (kind := sys.modules["pyarrow.parquet"].ParquetWriter).__init__
 
     def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
-        if path := path_of_script(where):
-            RUN.outputs.parent_files.before_write(path)
-            if RUN.outputs.stage.is_training:
-                RUN.outputs.writers.rewrites.before_write(path)
+        run = current_run()
+        if run and (path := path_of_script(run, where)):
+            run.outputs.parent_files.before_write(path)
+            if run.position.phase in IN_LOOP:
+                run.outputs.writers.rewrites.before_write(path)
         original(writer, where, *more, **named)
 
     patch(kind, "__init__", open_file)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import TypeVar
 
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun
 from seamark._base.disk_space import is_out_of_room
 from seamark._worker.connection.notices import tell_user
 
@@ -15,9 +15,9 @@ RETRIES = 3
 """A save is repeated after Seamark's own write has ended, after the older checkpoints are gone, and after the last."""
 
 
-def save_with_room(path: str, save: Callable[[], T]) -> T:
+def save_with_room(run: ScriptRun, path: str, save: Callable[[], T]) -> T:
     """Calls ``save``, which writes the file ``path`` from its start, and repeats it whenever that has made room."""
-    make_room(path)
+    make_room(run, path)
     retries = RETRIES
     while True:
         try:
@@ -26,18 +26,18 @@ def save_with_room(path: str, save: Callable[[], T]) -> T:
             # torch and safetensors don't report the errno.
             if not is_out_of_room(directory := os.path.dirname(path)):
                 raise
-            if not retries or not make_room(path, has_failed=True):
+            if not retries or not make_room(run, path, has_failed=True):
                 tell_user(f"the script can't save to {directory}, because that disk is full: free some space")
                 raise
             retries -= 1
 
 
-def make_room(path: str, *, has_failed: bool = False) -> bool:
+def make_room(run: ScriptRun, path: str, *, has_failed: bool = False) -> bool:
     """Removes Seamark's checkpoints if the script needs their room for ``path``. Returns whether it has removed any."""
-    if not RUN.trainings:
+    if not run.trainings:
         return False
     # Imported only here: the file hooks are installed before the script imports torch.
     from seamark._engine.script_saves import give_way
 
-    places = [*RUN.ending.final_directories, *(RUN.record.absolute(each.directory) for each in RUN.trainings)]
+    places = [*run.ending.final_directories, *(run.record.absolute(each.directory) for each in run.trainings)]
     return give_way(places, path, has_failed=has_failed)

@@ -19,7 +19,7 @@ from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks
 from seamark._auto.install.script import watch_processes
 from seamark._auto.install.seeding import seed_as_at_first
 from seamark._auto.loops import importing, loop_hooks
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.errors.hook_errors import contained
@@ -76,7 +76,8 @@ def _at_exit(pid: int) -> None:
     # Of the programs below a worker, most are not meant to train.
     worker = launched.Worker.read()
     is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
-    is_cut_off = RUN.is_refused or RUN.saved or script_handlers.stop_request()
+    run = current_run()
+    is_cut_off = (run and (run.is_refused or run.saved)) or script_handlers.stop_request()
     if is_script and not is_cut_off and not hasattr(sys, "last_value"):
         # The job has been told to fail, and an exception could not change the exit code any more.
         with contextlib.suppress(RestartAbort):

@@ -19,7 +19,7 @@ from seamark._auto.loops import time_stamps
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.loops.level import Level
 from seamark._auto.loops.unseen_updates import HandUpdates
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.lifecycle import Lifecycle
@@ -44,6 +44,7 @@ class Cursor:
     """The state of one outermost custom training loop, and the script's position in it.
 
     Args:
+        script: the run that the loop belongs to.
         levels: the running loops. The caller keeps this sequence up to date.
         outermost: the entry of ``levels`` that is the outermost training loop.
         optimizer: the optimizer that is about to make its first update, or None when resuming.
@@ -55,8 +56,11 @@ class Cursor:
         Unsupported: the loop can't be snapshotted.
     """
 
-    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators) -> None:
+    def __init__(
+        self, script: ScriptRun, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators
+    ) -> None:
         assert outermost.start is not None
+        self.script = script
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
         refuse(why_no_rank())
         self.state = self.start.state(optimizer, self._position, iterators)
@@ -65,14 +69,14 @@ class Cursor:
             raise Unsupported("it updates a sharded model without a torch.optim.Optimizer")
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
         self._is_of_earlier_run = False
-        time_stamps.record(self.start.baseline, outermost.key)
+        time_stamps.record(script, self.start.baseline, outermost.key)
 
     def open(self, lifecycle: Lifecycle, max_overhead: Overhead) -> None:
         """Opens ``lifecycle`` for this loop, and prepares the outermost level to seek if there is a saved state."""
         self._lifecycle = lifecycle
         around = self._levels[: self._levels.index(self.outermost)]
         built = {f"the iteration of '{each.site.name}'": str(max(each.counted, each.items.taken)) for each in around}
-        lifecycle.open(record := RecordedTraining(self.outermost.key, since=self.start.at), "the loop")
+        lifecycle.open(record := RecordedTraining(self.script, self.outermost.key, since=self.start.at), "the loop")
 
         def check(saved: Metadata, step: int) -> None:
             if not saved.get("levels"):
@@ -100,7 +104,7 @@ class Cursor:
         if own_rank() == 0:
             *outer, inner = self._training_levels()
             around = f", inside the loop at {outer[0].site}" if outer else ""
-            where = urls.relative(RUN.directory)
+            where = urls.relative(self.script.directory)
             name_protected(f"the loop at {inner.site}{around}, and saves to {where}")
 
     # --- saving a position ---------------------------------------------------------------------------------
@@ -110,7 +114,9 @@ class Cursor:
 
     def _position(self) -> PackedState:
         by_hand = entries(loop_without_optimizer=self.by_hand.site) if self.by_hand else {}
-        return entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files()
+        return (
+            entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files(self.script)
+        )
 
     def packed_after_loop(self) -> PackedState:
         """Returns the state after the outermost loop. If that has used all its items, a longer loop can continue it."""
@@ -179,18 +185,19 @@ class Cursor:
             pending.go_back_to_variables(variables)
 
 
-def missed_inner_loop(level: Level) -> RestartAbort:
+def missed_inner_loop(script: ScriptRun, level: Level) -> RestartAbort:
     """Returns the error for a loop whose saved iteration has ended without reaching the saved position."""
     inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
     return does_not_fit_script(
+        script,
         f"an iteration of the loop at {level.site} has ended without reaching the saved iteration of the inner "
-        f"loop{inner}"
+        f"loop{inner}",
     )
 
 
-def does_not_fit_script(difference: str) -> RestartAbort:
+def does_not_fit_script(script: ScriptRun, difference: str) -> RestartAbort:
     """Returns the error for a saved position that the script does not reach."""
     return RestartAbort(
-        f"the saved state in {RUN.directory} does not fit this script: {difference}. Continue with the script that "
+        f"the saved state in {script.directory} does not fit this script: {difference}. Continue with the script that "
         "has saved it, or remove that directory to start again"
     )

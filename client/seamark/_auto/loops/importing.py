@@ -15,7 +15,7 @@ from typing import Any
 from seamark._auto.loops import original_code, packages
 from seamark._auto.loops.loop_hooks import sites
 from seamark._auto.loops.rewriting import rewritten
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._base.patching import patch, replaced
 from seamark._base.user_code import HOOKED_FILES, is_users_file
 from seamark._worker.errors.hook_errors import contained
@@ -58,7 +58,8 @@ def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -
     ``loader`` is the ``SourceFileLoader`` that has compiled ``code``, if any. Its changes to the source are kept.
     """
     if is_own := is_users_file(path := code.co_filename):
-        RUN.add_source(path, source)
+        if run := current_run():
+            run.add_source(path, source)
     elif not packages.may_train(code):
         return code
     # The file may have changed meanwhile, or be nested too deeply.

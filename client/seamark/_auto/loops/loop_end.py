@@ -13,7 +13,6 @@ import traceback
 
 from seamark._auto.loops.cursor import Cursor
 from seamark._auto.loops.meeting import Meeting
-from seamark._auto.run.script_run import RUN
 from seamark._engine.training_run import TrainingRun
 from seamark._torch.group import world_size
 from seamark._worker.errors.hook_errors import has_failed
@@ -32,6 +31,7 @@ def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> 
         has_updated: whether the step in progress has made its update.
     """
     level = cursor.outermost
+    script = cursor.script
     is_stopped = has_failed() or has_sigterm() or is_job_interrupted() or script_handlers.stop_request()
     # A restart only passes through a loop before the last one, whose final state is saved.
     if is_stopped or not run.may_go_back or not (level.is_exhausted or _is_left_on_purpose()):
@@ -42,14 +42,14 @@ def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> 
         if world_size() != len(run.shards) or not Meeting(f"end of {level.site.name}/{level.number}/{step}").attend():
             return
         if not level.is_exhausted:
-            RUN.note_dead_end(step)
+            script.note_dead_end(step)
             run.save_newest_snapshot()
-        place = RUN.ending.final_directory(RUN.directory, RUN.trainings[-1].number)
+        place = script.ending.final_directory(script.directory, script.trainings[-1].number)
         error = run.write_apart(place, step, cursor.packed_after_loop)
     except (RuntimeError, OSError) as problem:
         # A rank has died, which the script's next collective shows too.
         error = str(problem)
-    RUN.ending.note_final_state(step, error)
+    script.ending.note_final_state(step, error)
 
 
 def _is_left_on_purpose() -> bool:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from seamark._auto.hooks import file_hooks
 from seamark._auto.loops import headers
 from seamark._auto.loops.rewriting import Site
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._base.environment import WORKER
 from seamark._base.patching import after_call, before_call
 from seamark._worker.errors.hook_errors import contained
@@ -94,7 +94,9 @@ def call(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _is_script() -> bool:
-    return _script == (os.getpid(), threading.get_ident()) and not _is_under_compiler()
+    is_main_thread = _script == (os.getpid(), threading.get_ident())
+    # A spare process imports packages before it has a script.
+    return is_main_thread and current_run() is not None and not _is_under_compiler()
 
 
 def _is_under_compiler() -> bool:
@@ -107,13 +109,15 @@ def _is_under_compiler() -> bool:
 
 
 def tracker() -> Tracker:
-    """Returns this process's loop tracker, creating it on first use. Call it only after torch is imported."""
+    """Returns this process's loop tracker, creating it on first use. The script must have imported torch."""
     global _tracker
     if _tracker is None:
         from seamark._auto.loops.tracker import Tracker
         from seamark._worker.activity.updates import UPDATES
 
-        _tracker = Tracker(cold, sites, optimizers, _backward_hook, _script)
+        run = current_run()
+        assert run is not None
+        _tracker = Tracker(run, cold, sites, optimizers, _backward_hook, _script)
         UPDATES.listen(_tracker.on_optimizer_step, in_compiled_code=True)
     return _tracker
 
@@ -137,13 +141,15 @@ def _join_group(store: Any, ranks: int) -> None:
     The hooks stay off until a child creates a process group, so that DataLoader workers are unaffected.
     """
     global _script, _tracker
+    run = current_run()
+    if run is None:
+        return
     if _script and _script[0] != os.getpid() and WORKER in os.environ:
         _script, _tracker = (os.getpid(), threading.get_ident()), None
         cold.clear()
         _backward_hook.is_enabled = True
-        RUN.follow_fork()
-    if RUN.pid:
-        RUN.offer(store, ranks)
+        run.follow_fork()
+    run.offer(store, ranks)
 
 
 def watch_torch() -> None:
@@ -164,7 +170,7 @@ def watch_torch() -> None:
             report_update(optimizer)
 
     def before_backward(outputs: Any) -> None:
-        if _script and _script[0] == os.getpid():
+        if _script and _script[0] == os.getpid() and current_run():
             with contained():
                 tracker().before_backward(outputs, is_in_script=_is_script())
 

@@ -15,7 +15,7 @@ from seamark._auto.adapters.attaching import Unsupported
 from seamark._auto.adapters.trainings import describe
 from seamark._auto.deepspeed import custom_loop as deepspeed
 from seamark._auto.loops.iterators import ScriptIterators
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun
 from seamark._state import megatron
 from seamark._state.changes import Setup
 from seamark._state.settings import Settings
@@ -40,24 +40,21 @@ class Start:
             weights that an earlier one trained, and those need not be bitwise identical after a restart.
     """
 
-    def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
+    def __init__(self, run: ScriptRun, optimizers: Collection[Any]) -> None:
         self.at, self.scopes = time.time(), Scopes()
         self.baseline = Baseline(self.scopes, deepspeed.loader_parts(), deepspeed.internals())
         self._earlier = set(map(id, optimizers))
         models = self._models()
         self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
-        self.frozen = sample_frozen(models.values()) if is_first and not self._is_lazy else {}
+        self.frozen = sample_frozen(models.values()) if not run.trainings and not self._is_lazy else {}
         self._engines = deepspeed.Engines(self._named(nn.Module))
         self.objects = self._engines.unwrapped(self.objects)
         self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
         self._setup = Setup(self.objects | self._named(LRScheduler))
-        is_compared = RUN.record.rank == 0
-        self.built = (
-            describe(self.objects, self._settings.first, self._named(DataLoader))
-            if self._settings and is_compared
-            else {}
-        )
+        self.built = {}
+        if self._settings and run.record.rank == 0:
+            self.built = describe(run, self.objects, self._settings.first, self._named(DataLoader))
         script_handlers.WATCHERS.add(self.baseline)
 
     def has_weights_of(self, optimizer: Any) -> bool:

@@ -13,23 +13,23 @@ from pathlib import PosixPath
 from typing import Any
 
 from seamark._auto.record import names
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import Baseline, Contents
 
 LONGEST = 500
 
 
-def record(baseline: Baseline, loop: tuple[str, int]) -> None:
+def record(run: ScriptRun, baseline: Baseline, loop: tuple[str, int]) -> None:
     """Records the timestamps in each variable or attribute, but not the rest of its text, which may be secret."""
-    if stamps := {name: names.STAMP.findall(text) for name, _, _, text in _with_time(baseline)}:
-        RUN.note(_note_of(loop), stamps | RUN.notes.get(_note_of(loop), {}))
+    if stamps := {name: names.STAMP.findall(text) for name, _, _, text in _with_time(run, baseline)}:
+        run.note(_note_of(run, loop), stamps | run.notes.get(_note_of(run, loop), {}))
 
 
-def put_back(baseline: Baseline, loop: tuple[str, int]) -> bool:
+def put_back(run: ScriptRun, baseline: Baseline, loop: tuple[str, int]) -> bool:
     """Restores the timestamps saved by `record`. Returns whether a value changed, which invalidates ``baseline``."""
-    has_changed, stamps = False, RUN.notes.get(_note_of(loop), {})
-    for name, holder, key, text in list(_with_time(baseline)) if stamps else ():
+    has_changed, stamps = False, run.notes.get(_note_of(run, loop), {})
+    for name, holder, key, text in list(_with_time(run, baseline)) if stamps else ():
         # A path that exists, and is no link, is an input or a directory of this job.
         is_taken = os.path.exists(text) and os.path.realpath(text) == os.path.abspath(text)
         if (first := names.with_stamps(text, stamps.get(name, ()))) != text and not is_taken:
@@ -41,14 +41,14 @@ def put_back(baseline: Baseline, loop: tuple[str, int]) -> bool:
     return has_changed
 
 
-def _note_of(loop: tuple[str, int]) -> str:
-    return f"times of rank {RUN.record.rank} at {loop}"
+def _note_of(run: ScriptRun, loop: tuple[str, int]) -> str:
+    return f"times of rank {run.record.rank} at {loop}"
 
 
-def _with_time(baseline: Baseline) -> Iterator[tuple[str, Contents, Any, str]]:
+def _with_time(run: ScriptRun, baseline: Baseline) -> Iterator[tuple[str, Contents, Any, str]]:
     now = time.time()
     for holder in baseline.holders():
         for key in holder.first if holder.part != kinds.SEQUENCE and not holder.node.is_data_set else ():
             text = str(value) if type(value := holder.first_value(key)) in (str, PosixPath) else ""
-            if 0 < len(text) < LONGEST and type(key) is str and names.has_time(text, RUN.outputs.started_at, now):
+            if 0 < len(text) < LONGEST and type(key) is str and names.has_time(text, run.outputs.started_at, now):
                 yield str(names.checksum((holder.node.path, key))), holder, key, text

@@ -32,7 +32,7 @@ from seamark._auto.loops.loop_end import save_final_state
 from seamark._auto.loops.meeting import Meeting
 from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import ScriptRun
 from seamark._base.exceptions import RestartAbort
 from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.lifecycle import Lifecycle
@@ -63,10 +63,11 @@ _END: Any = object()
 
 
 class Tracker:
-    """Tracks the running loops of this process and detects training loops. The arguments come from ``hooks``."""
+    """Tracks the running loops of this process and detects training loops. The arguments come from ``loop_hooks``."""
 
     def __init__(
         self,
+        run: ScriptRun,
         cold: set[str],
         sites: Mapping[str, Site],
         optimizers: Collection[Any],
@@ -74,6 +75,7 @@ class Tracker:
         script: tuple[int, int] | None,
     ) -> None:
         watch_loaders()
+        self._run = run
         self._discovery, self._optimizers, self._backward_hook = Discovery(cold, sites), optimizers, backward_hook
         self._script = script
         """The process and the thread that run the script."""
@@ -160,17 +162,17 @@ class Tracker:
         self._executions[site.name] += 1
         self._count_in_parent(level)
         if is_candidate:
-            RUN.agree()
+            self._run.agree()
             self._count_packages(level)
             with (
                 # A saved training must not begin again as if there were none.
-                contained(*[Exception] * (level.key in RUN.saved_loops)),
+                contained(*[Exception] * (level.key in self._run.saved_loops)),
                 # What only the header uses belongs to the loop's position. Stored states rely on that.
                 scopes.as_if_at(frame, headers.end_of_header(frame.f_code, frame.f_lasti)),
             ):
-                level.start = Start(self._optimizers, is_first=not RUN.trainings)
-                if time_stamps.put_back(level.start.baseline, level.key):
-                    level.start = Start(self._optimizers, is_first=not RUN.trainings)
+                level.start = Start(self._run, self._optimizers)
+                if time_stamps.put_back(self._run, level.start.baseline, level.key):
+                    level.start = Start(self._run, self._optimizers)
         return level
 
     def _inner_level(self, site: Site) -> Level | None:
@@ -217,7 +219,9 @@ class Tracker:
 
     def _has_other_adapter(self) -> bool:
         return (
-            found_trainings.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not RUN.trainings)
+            found_trainings.has_found_trainer()
+            or is_in_wrapped_function()
+            or (has_trainings() and not self._run.trainings)
         )
 
     # --- the iterations ------------------------------------------------------------------------------------
@@ -288,7 +292,7 @@ class Tracker:
     def _before_iteration(self, level: Level) -> None:
         """Reports the boundary between two steps, if an update has followed the last one."""
         if level.saved:
-            _refuse(missed_inner_loop(level))
+            _refuse(missed_inner_loop(self._run, level))
         level.executions.clear()
         level.ended, level.top = [], None
         self._discovery.cold -= level.to_warm
@@ -315,7 +319,7 @@ class Tracker:
 
     def _after_last_iteration(self, level: Level) -> None:
         if level.saved:
-            _refuse(missed_inner_loop(level))
+            _refuse(missed_inner_loop(self._run, level))
         cursor, lifecycle = self._cursor, self._lifecycle
         if not (cursor and lifecycle and level.trains) or lifecycle.pending:
             return
@@ -346,7 +350,7 @@ class Tracker:
         elif cursor and level is cursor.outermost:
             self._last_run = self._lifecycle.run if self._lifecycle else self._last_run
             self._backward, self._updates_outside_loops = unseen_updates.BackwardWatch(), 0
-            if RUN.ending.is_kept and self._lifecycle and self._lifecycle.is_stepping:
+            if self._run.ending.is_kept and self._lifecycle and self._lifecycle.is_stepping:
                 with contained():
                     save_final_state(self._lifecycle.run, cursor, has_updated=self._has_updated)
             self._close()
@@ -387,8 +391,8 @@ class Tracker:
 
     def _examine_update(self, optimizer: Any, *, has_closure: bool) -> None:
         if self._unprotected_loop or self._has_other_adapter():
-            if not RUN.trainings:
-                RUN.leave_unprotected()
+            if not self._run.trainings:
+                self._run.leave_unprotected()
             if found_trainings.has_found_trainer() and not self._deferred_warning and not self._cursor:
                 UPDATES.forget(self.on_optimizer_step)
                 self._backward_hook.remove()
@@ -467,14 +471,14 @@ class Tracker:
                 self._tell_that_no_loop_is_found()
             return
         try:
-            if len(RUN.trainings) >= MAX_TRAINING_LOOPS:
+            if len(self._run.trainings) >= MAX_TRAINING_LOOPS:
                 raise Unsupported(
                     f"the script has reached the limit of {MAX_TRAINING_LOOPS} training loops, each of which a restart "
                     "has to pass through"
                 )
-            cursor = Cursor(self.levels, owner, optimizer, self.iterators)
+            cursor = Cursor(self._run, self.levels, owner, optimizer, self.iterators)
             self._cursor, self._meeting = cursor, Meeting(f"{owner.site.name}/{owner.number}")
-            RUN.begin_training(is_custom_loop=True)
+            self._run.begin_training(is_custom_loop=True)
         except Exception as error:
             self._unprotected_loop = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
@@ -498,11 +502,12 @@ class Tracker:
             self._deferred_warning = f"not all ranks train in the loop at {cursor.outermost.site}"
             self._give_up("")
             return None
-        if (earlier := RUN.saved_loops) and earlier[-1] not in self._reached:
+        if (earlier := self._run.saved_loops) and earlier[-1] not in self._reached:
             _refuse(
                 does_not_fit_script(
+                    self._run,
                     f"it was saved by the loop '{earlier[-1][0]}', and the script trains at {cursor.outermost.site} "
-                    "without having reached that loop"
+                    "without having reached that loop",
                 )
             )
         lifecycle = self._new_lifecycle()
@@ -529,17 +534,17 @@ class Tracker:
             lifecycle.step_begins()
 
     def _is_saved_training(self, level: Level) -> bool:
-        return self._cursor is None and bool(level.start) and level.key in RUN.saved_loops
+        return self._cursor is None and bool(level.start) and level.key in self._run.saved_loops
 
     def _seek(self, level: Level) -> list[Any]:
         """Fast-forwards a saved loop, and returns a list with the item to resume at. It is empty for other loops."""
         if self._is_saved_training(level):
             self._reached.add(level.key)
             try:
-                self._cursor = Cursor(self.levels, level, None, self.iterators)
+                self._cursor = Cursor(self._run, self.levels, level, None, self.iterators)
             except Unsupported as reason:
-                raise RestartAbort(f"the run in {RUN.directory} can't resume, because {reason}") from None
-            RUN.begin_training(is_custom_loop=True)
+                raise RestartAbort(f"the run in {self._run.directory} can't resume, because {reason}") from None
+            self._run.begin_training(is_custom_loop=True)
             level.trains, self._has_updated = True, False
             self._open(self._cursor, self._new_lifecycle())
         if not level.saved or not self._cursor:
@@ -566,7 +571,7 @@ class Tracker:
         with contained():
             if meeting and not lifecycle:
                 meeting.cancel()
-            RUN.end_training()
+            self._run.end_training()
             if lifecycle:
                 lifecycle.close()
                 lifecycle.run.release_state()

@@ -262,7 +262,7 @@ def _events_in(path: str, *, tolerates: bool) -> list[Event]:
 
 def _has_fixed_output(events: list[Event]) -> bool:
     """Whether a second job would write the same files. A trainer's output directory has a lock of its own."""
-    made = [os.path.basename(each.path) for each in only(Wrote, events) if each.kind == "directory" and not each.phase]
+    made = [os.path.basename(each.path) for each in only(Wrote, events) if each.kind == "directory" and not each.stage]
     return any(each.loop[0] for each in only(TrainingStarted, events)) and not any(map(str.isdecimal, "".join(made)))
 
 

@@ -19,6 +19,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from seamark._auto.phases import is_loop
 from seamark._auto.record import names, stored_records
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._auto.record.stored_records import RecordUploader
@@ -30,6 +31,8 @@ from seamark._worker.host.host_memory import HostMemory
 FILES = "record-*.jsonl"
 UPDATED = "an optimizer has stepped"
 """The name of the `Note` that is recorded when setup ends and training starts."""
+RESUMED = "resumed"
+"""The name of the `Note` that tells a launcher process that its ranks have resumed, which ends its replay."""
 PARENT = "parent"
 """The name of the `Note` with a run's ``Parent``, and the ``job`` of the events that the run has from its parent."""
 Kind = Literal["directory", "text", "binary", "checkpoint", "link"]
@@ -74,40 +77,11 @@ class TrainingStarted(Event):
     fingerprint: RunFingerprint | None = None
 
 
-class Stage(int):
-    """A part of the script: 0 is the setup, 1 the first training loop, 2 the code after it, and so on."""
-
-    @classmethod
-    def setup(cls, finished_loops: int) -> Stage:
-        """Returns the stage of the code that follows this many training loops."""
-        return cls(2 * finished_loops)
-
-    @classmethod
-    def training(cls, finished_loops: int) -> Stage:
-        """Returns the stage of the training loop that follows this many others."""
-        return cls(2 * finished_loops + 1)
-
-    @property
-    def finished_loops(self) -> int:
-        """The number of training loops before this stage."""
-        return self // 2
-
-    @property
-    def is_training(self) -> bool:
-        """Whether this stage is a training loop."""
-        return self == Stage.training(self.finished_loops)
-
-    @property
-    def is_after_training(self) -> bool:
-        """Whether this stage is the code after a training loop."""
-        return self > 0 and not self.is_training
-
-
 class Wrote(Event):
     """Records that the script created or changed a path.
 
     Attributes:
-        phase: the number of the `stage`. The field's name is part of the stored format.
+        stage: the part of the script that wrote the path, as in ``ScriptPosition``.
         is_new: whether the path did not exist.
         pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
         is_renamed: whether the script has renamed another file to the path.
@@ -115,16 +89,16 @@ class Wrote(Event):
 
     path: str
     kind: Kind
-    phase: int
+    stage: int = msgspec.field(name="phase")
     is_new: bool = False
     pattern: int = 0
     has_time: bool = False
     is_renamed: bool = False
 
     @property
-    def stage(self) -> Stage:
-        """The part of the script that wrote the path."""
-        return Stage(self.phase)
+    def is_of_loop(self) -> bool:
+        """Whether a training loop wrote the path."""
+        return is_loop(self.stage)
 
 
 class Marked(Event):
@@ -139,14 +113,14 @@ class Writing(Event):
 
     Attributes:
         writer: whether the file is kept open, changed in place, or written by a background thread.
-        phase: the number of the `Stage`.
+        stage: as in `Wrote`.
         is_own, is_new: whether no other job can need the file, and whether the run has created it.
         in_setup: whether code that runs again on resume may open the file.
     """
 
     path: str
     writer: Writer
-    phase: int
+    stage: int = msgspec.field(name="phase")
     is_own: bool = False
     in_setup: bool = False
     is_new: bool = False

@@ -10,22 +10,23 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.journal import Journal, ancestors
-from seamark._auto.files.outputs import RESUMED, Outputs
+from seamark._auto.files.outputs import Outputs
+from seamark._auto.phases import REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import (
     PARENT,
+    RESUMED,
     UPDATED,
     DamagedRecord,
     Event,
     Note,
     RunRecord,
-    Stage,
     TrainingStarted,
     Wrote,
     only,
@@ -58,6 +59,9 @@ from seamark._worker.host import launched
 from seamark._worker.stops import preemption, script_handlers
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
 
+if TYPE_CHECKING:
+    from seamark._state.schema import Metadata
+
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
@@ -69,10 +73,11 @@ KILLS = "kills with a leak"
 
 
 class ScriptRun:
-    """The run that this process's script belongs to. Without ``--auto-resume``, it is never opened and records nothing.
+    """The run that this process's script belongs to. It owns the run's phase, and passes events on to the files.
 
     Attributes:
-        pid: the process that runs the script, or 0 until the run is opened.
+        pid: the process that runs the script.
+        position: the run's phase, and the stage of the script.
         directory: the directory with the run record and the states of custom loops.
         saved: the training loops of earlier attempts, in order.
         trainings: the training loops that this process has reached.
@@ -80,6 +85,7 @@ class ScriptRun:
         has_state: whether a snapshot or checkpoint is expected to exist.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
+        watches_files: whether the hooks act. They don't in a process that is no rank, or after the run has finished.
         travel: restores and sends the outputs; None in a process that is no rank.
         ending: stores what stays of the run when the script has ended.
         is_refused: whether the job was aborted before its script ran.
@@ -88,25 +94,36 @@ class ScriptRun:
     """
 
     def __init__(self) -> None:
-        self.pid, self.directory, self.identity, self.seed, self.command = 0, "", "", "", 0
-        self.record, self.sources = RunRecord({}), Sources()
-        self.outputs = Outputs(self.record, [], hides=False)
+        self.pid = os.getpid()
+        self.directory = self.identity = self.seed = ""
+        self.command = 0
+        self.record = RunRecord({})
+        self.sources = Sources()
+        self.position = ScriptPosition(RunPhase.FIRST_SETUP)
+        self.outputs = Outputs(self.record, [], self.position)
+        self.edits = Edits([], self.sources, self.outputs.journal)
         self.saved: list[TrainingStarted] = []
         self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
         self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
-        self._keeps_state = self._has_running_trainer = False
-        self._cancel_save: Callable[[], None] = lambda: None
-        """Cancels a background write, which would recreate the removed directory."""
-        self._argv: Sequence[str] = ()
-        self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
-        self._store: Any = None
+        self.watches_files = True
         self.travel: Travel | None = None
         self.ending = Ending()
         self.parent: Parent | None = None
         self._from_parent: list[Event] | None = None
         """The events from the parent's record, until this run's record has them."""
-        self.edits = Edits([], self.sources, self.outputs.journal)
+        self._keeps_state = self._has_running_trainer = self._may_start_ranks = False
+        self._cancel_save: Callable[[], None] = lambda: None
+        """Cancels a background write, which would recreate the removed directory."""
+        self._argv: Sequence[str] = ()
+        self._paths = ("", "")
+        self._set = -1
+        self._store: Any = None
+
+    @property
+    def is_in_script(self) -> bool:
+        """Whether this is the process that runs the script, and not a fork such as a loader's worker."""
+        return self.pid == os.getpid()
 
     # --- the start -----------------------------------------------------------------------------------------
 
@@ -115,11 +132,10 @@ class ScriptRun:
 
         Call it before the script, which may change its arguments and its working directory.
         """
-        if not self.pid:
-            # Registered first, it runs after the functions with which the script's loggers close their files.
-            atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
-            atexit.register(self.note_own_exit)
-        self.pid, self._argv, self._set, self.sources = os.getpid(), list(command), -1, Sources()
+        self.pid = os.getpid()
+        self.sources = Sources()
+        self._argv = list(command)
+        self._set = -1
         # A script that starts its own ranks has no rank yet, or is the only worker.
         self._may_start_ranks = (
             os.environ.get("WORLD_SIZE", "1") == "1" and "--multiprocessing-fork" not in sys.orig_argv
@@ -196,12 +212,13 @@ class ScriptRun:
         seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)
         self.seed = next(seeds, os.environ.get(AUTO_RESUME, ""))
         self._prepare_replay([*inherited, *earlier], is_in_memory=bool(in_memory))
-        self.outputs.is_on = number > 0
+        self.watches_files = number > 0
         if self.travel:
             self.outputs.before_write = self._restore_directory
         if states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
-        self.outputs.before_script()
+        if self.watches_files:
+            self.outputs.before_script()
 
     def _inherit(self, events: list[Event], number: int) -> list[Event]:
         """Finds the parent of a run with ``--resume-from``. Returns the events that count as earlier attempts."""
@@ -271,48 +288,55 @@ class ScriptRun:
             )
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
-        trainings, record = only(TrainingStarted, earlier), self.record
+        trainings = only(TrainingStarted, earlier)
         self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
         self.notes = {note.name: note.value for note in only(Note, earlier)}
         # A new host gets the snapshots of the others.
-        is_in_memory |= has_peers() and any(each.job == record.job for each in trainings)
-        self.has_state = hides = is_in_memory or not trainings or self.parent is not None
-        if not hides:
-            saved_at = max(directory.saved_at(record.absolute(each.directory)) for each in self.saved)
-            own = (
-                record.absolute(each.path)
-                for each in only(Wrote, earlier)
-                if each.kind == "checkpoint" and each.stage.is_training
-            )
-            newest = max(map(os.path.getmtime, filter(os.path.exists, own)), default=0.0)
+        is_in_memory |= has_peers() and any(each.job == self.record.job for each in trainings)
+        self.has_state = is_in_memory or not trainings or self.parent is not None
+        resumes_itself = False
+        if not self.has_state:
+            saved_at = max(directory.saved_at(self.record.absolute(each.directory)) for each in self.saved)
             self.has_state = saved_at > 0
             prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
-            hides = newest <= saved_at or (self.has_state and not prefers_newer)
+            resumes_itself = (prefers_newer or not self.has_state) and self._script_saved_at(earlier) > saved_at
         if self.notes.get(UNPROTECTED):
             # Only the script's own checkpoints have the progress.
-            earlier, hides = earlier if trainings else [], False
-        self.outputs = Outputs(record, earlier, hides=hides, parent=self.parent)
+            resumes_itself = True
+            if not trainings:
+                earlier = []
         self.is_repeated = bool(earlier)
+        self.position = ScriptPosition(RunPhase.REPEATED_SETUP if earlier else RunPhase.FIRST_SETUP)
+        self.outputs = Outputs(self.record, earlier, self.position, self.parent, script_resumes_itself=resumes_itself)
+        self.outputs.hidden.on_ranks_resumed = self._follow_ranks
         known = [each.fingerprint for each in (*(self.parent.loops if self.parent else ()), *trainings)]
         self.edits = Edits([*filter(None, known)], self.sources, self.outputs.journal)
-        self.outputs.show(set(map(record.absolute, self.notes.get(NAMED, ()))))
+        self.outputs.hidden.show(set(map(self.record.absolute, self.notes.get(NAMED, ()))))
+
+    def _script_saved_at(self, earlier: list[Event]) -> float:
+        """Returns the time of the newest checkpoint that a training loop of the script has written, or 0."""
+        saves = (each for each in only(Wrote, earlier) if each.kind == "checkpoint" and each.is_of_loop)
+        paths = (self.record.absolute(each.path) for each in saves)
+        return max(map(os.path.getmtime, filter(os.path.exists, paths)), default=0.0)
 
     def follow_fork(self) -> None:
         """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
-        self.pid, self.outputs.links, self._may_start_ranks = os.getpid(), {}, False
+        self.pid = os.getpid()
+        self.outputs.links = {}
+        self._may_start_ranks = False
 
     def add_source(self, path: str, content: bytes) -> None:
         """Notes a source or configuration file for the fingerprint."""
         if launched.TEMPORARY_SCRIPT.fullmatch(os.path.basename(path)):
             return
         self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
-        if self.outputs.is_replaying:
-            self.outputs.show(self.edits.after_source())
+        if self.position.phase in REPLAY:
+            self.outputs.hidden.show(self.edits.after_source())
 
     def before_read(self, path: str) -> None:
         """Notes that setup code is about to open ``path``, which is not hidden if an edit names it."""
-        if self.outputs.is_replaying and not self.outputs.stage:
-            self.outputs.show(self.edits.before_open(path))
+        if self.position.phase is RunPhase.REPEATED_SETUP:
+            self.outputs.hidden.show(self.edits.before_open(path))
 
     def offer(self, store: Any, ranks: int) -> None:
         """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
@@ -343,25 +367,16 @@ class ScriptRun:
 
     def note(self, name: str, value: Any = True) -> None:
         """Records a named value for later attempts, unless it is unchanged."""
-        if self.pid == os.getpid() and self.notes.get(name) != value:
+        if self.is_in_script and self.notes.get(name) != value:
             self.notes[name] = value
             self.record.add(Note(name, value))
-
-    def begin_training(self, *, is_custom_loop: bool = False) -> None:
-        """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
-        self.is_in_custom_loop = is_custom_loop
-        self.note(UPDATED)
-        self.outputs.enter(Stage.training(self.outputs.stage.finished_loops))
-        if not self.saved:
-            self.outputs.start_over()
 
     def add_training(self, training: TrainingStarted, directory: str) -> None:
         """Adds a training loop that this process has reached. ``directory`` is the run's directory on rank 0."""
         self.directory = directory
-        if self.pid and not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
+        if not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
             self.record.add(Note(PLACE, os.path.basename(directory)), uploads=False)
-        if self.pid:
-            self.trainings.append(training)
+        self.trainings.append(training)
 
     def cancel_at_exit(self, cancel_save: Callable[[], None]) -> None:
         """Has the background write of the latest training loop cancelled before the finished run is removed."""
@@ -371,20 +386,76 @@ class ScriptRun:
         """Records that no other run can continue from the final state of the latest training loop, of ``step``."""
         self.note(f"{DEAD_END} {self.trainings[-1].number}", step)
 
-    def end_training(self) -> None:
-        """Switches to the setup after a training loop. Call it however the loop exits."""
-        self.is_in_custom_loop = False
-        self.outputs.enter(Stage.setup(len(self.trainings)))
-
     def note_trainers(self, *, have_ended: bool) -> None:
         """Records whether all trainers of this process have reached their last step."""
         self._has_running_trainer = not have_ended
+
+    # --- the events that change the phase ------------------------------------------------------------------
+
+    def begin_training(self, *, is_custom_loop: bool = False) -> None:
+        """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
+        self.is_in_custom_loop = is_custom_loop
+        self.note(UPDATED)
+        self.outputs.flags.enter(self.outputs.flags.stage // 2 * 2 + 1)
+        self._report(RunEvent.LOOP_BEGUN)
+        self.outputs.enter_stage()
+        if not self.saved:
+            self.start_over()
+
+    def end_training(self) -> None:
+        """Switches to the code after a training loop. Call it however the loop exits."""
+        self.is_in_custom_loop = False
+        self.outputs.flags.enter(2 * len(self.trainings))
+        self._report(RunEvent.LOOP_ENDED if self.trainings else RunEvent.FIRST_LOOP_DROPPED)
+        self.outputs.enter_stage()
+
+    def begin_rerun(self, snapshot_at: float) -> None:
+        """Protects the outputs from code that is about to run again, with later weights than the first time."""
+        if self.position.phase not in RERUN:
+            self.outputs.begin_rerun(snapshot_at)
+        self.outputs.flags.later_weights = True
+        self.outputs.flags.snapshot_at = snapshot_at
+        self._report(RunEvent.CODE_RERUNS)
+
+    def repeat_steps(self) -> None:
+        """Lets a restored loop before the interrupted one run to its end."""
+        self.outputs.flags.later_weights = False
+        self.outputs.flags.repeats_steps = True
+        self._report(RunEvent.EARLIER_LOOP_RESTORED)
+        self.outputs.writers.after_earlier_loop()
+
+    def resume(self, saved: Metadata, number: int, step: int, *, is_of_parent: bool) -> None:
+        """Ends the replay, and takes the files back to ``saved``, the state of ``step`` in the loop ``number``."""
+        self.outputs.flags.end_replay()
+        self._report(RunEvent.REPLAY_ENDED)
+        if self.travel and not is_of_parent:
+            self.travel.resume((number, step), saved, self.outputs)
+        self.outputs.resume(saved, step, is_of_parent=is_of_parent)
+
+    def start_over(self, *, is_protected: bool = True) -> None:
+        """Ends the replay, if there is one, without a state."""
+        if self.position.phase in REPLAY:
+            self.outputs.flags.end_replay()
+            self._report(RunEvent.REPLAY_ENDED)
+            self.outputs.start_over(is_protected=is_protected)
 
     def leave_unprotected(self) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``."""
         if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved) and not is_job_interrupted():
             self.note(UNPROTECTED)
-            self.outputs.start_over(is_protected=False)
+            self.start_over(is_protected=False)
+
+    def _follow_ranks(self) -> None:
+        self.outputs.flags.end_replay()
+        self._report(RunEvent.REPLAY_ENDED)
+        self.outputs.end_replay()
+
+    def _report(self, event: RunEvent) -> None:
+        was_rerun = self.position.phase in RERUN
+        self.position.advance(event, len(self.trainings))
+        self.outputs.flags.check_phase()
+        if was_rerun and self.position.phase not in RERUN:
+            self.outputs.end_rerun()
 
     # --- the end -------------------------------------------------------------------------------------------
 
@@ -399,7 +470,7 @@ class ScriptRun:
 
     def exit_code(self) -> int:
         """Returns the exit code for a script that ended without an error. It is 0 only if the run has finished."""
-        if self.pid != os.getpid() or not (self.saved or self.trainings):
+        if not self.is_in_script or not (self.saved or self.trainings):
             return 0
         number = signal.SIGTERM if preemption.has_sigterm() else script_handlers.stop_request()
         if number == signal.SIGTERM:
@@ -427,20 +498,20 @@ class ScriptRun:
             return False
         # A shell script may also call this program for another purpose.
         is_same = self.trainings or self.saved[-1].command == self.command or not launched.is_below_launcher()
-        return bool(is_same) and self.outputs.is_replaying
+        return bool(is_same) and self.position.phase in REPLAY
 
     def note_own_exit(self) -> None:
         """Records that this process was not killed, if ``leaks`` wants to know that, and completes the record."""
         if self.notes.get(KILLS):
             self.note(KILLS, value=False)
-        if self.pid == os.getpid() and preemption.has_sigterm():
+        if self.is_in_script and preemption.has_sigterm():
             # The step after the last save may have created files, which the next job has to hide.
             self.record.wait_for_uploads()
 
     @property
     def _has_finished(self) -> bool:
         is_stopped = self.is_in_custom_loop or preemption.has_sigterm() or is_job_interrupted()
-        return self.pid == os.getpid() and not self.is_unfinished and not is_stopped
+        return self.is_in_script and not self.is_unfinished and not is_stopped
 
     def end_script(self) -> None:
         """Writes the final state of a run that stays. Call it before Python exits, when no thread can be started."""
@@ -456,7 +527,8 @@ class ScriptRun:
         """
         if not self._has_finished:
             return
-        self._keeps_state, self.outputs.is_on = True, False
+        self._keeps_state = True
+        self.watches_files = False
         if self.travel:
             self.travel.has_ended = True
         # The shell script that has chosen a name may go on to use it.
@@ -510,4 +582,21 @@ class ScriptRun:
         return [note for note in only(Note, self.record.read()) if note.name == name and self.record.is_present(note)]
 
 
-RUN = ScriptRun()
+_current: ScriptRun | None = None
+
+
+def current_run() -> ScriptRun | None:
+    """Returns the run of this process, or None without ``--auto-resume`` and before the script starts."""
+    return _current
+
+
+def open_run(command: Sequence[str]) -> ScriptRun:
+    """Opens the run of ``command``. A process that then runs another script, as ``verify`` does, calls it again."""
+    global _current
+    if _current is None:
+        _current = run = ScriptRun()
+        # Registered first, it runs after the functions with which the script's loggers close their files.
+        atexit.register(lambda: None if hasattr(sys, "last_value") else run.finish())
+        atexit.register(run.note_own_exit)
+    _current.open(command)
+    return _current

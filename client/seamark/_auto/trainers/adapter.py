@@ -47,9 +47,9 @@ from torch.utils.data import DataLoader
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import reason_of, refuse
 from seamark._auto.adapters.attributes import AttributeState, Holder
-from seamark._auto.adapters.trainings import RecordedTraining, describe, name_protected, packed_files
+from seamark._auto.adapters.trainings import RecordedTraining, TrainerRecord, describe, name_protected, packed_files
 from seamark._auto.record.names import DIRECTORY
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base import urls
 from seamark._base.environment import TRAINER_DIR
@@ -119,15 +119,20 @@ class TrainerAdapter:
         self.lifecycle = Lifecycle(self.run, on_give_up=_leave_alone)
         # A later training must not take the state of the first one for its own.
         is_first = output is not None and not _has_ended and launched.set_number() == 1
+        self._script = current_run()
+        self.recorded: TrainerRecord | None = None
         with explained():
-            self.recorded = None if output is None else RecordedTraining(None, str(output), name, is_first=is_first)
+            if output is not None and self._script:
+                self.recorded = RecordedTraining(self._script, None, str(output), name, is_first=is_first)
+            elif output is not None:
+                self.recorded = TrainerRecord(str(output), name, is_first=is_first)
         record = self.recorded or LoopRecord("")
         self._was_interrupted = (
             self.recorded is not None and self.recorded.was_there and urls.absolute(record.directory) not in _has_ended
         )
         self.lifecycle.open(record, "the trainer")
         # With the flag, the run's record leads a later job to the directory.
-        is_lost = is_first and not RUN.pid and not os.environ.get(TRAINER_DIR)
+        is_lost = is_first and not self._script and not os.environ.get(TRAINER_DIR)
         if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
             tell_user(advice)
         self.run.look_for_snapshot()
@@ -156,7 +161,8 @@ class TrainerAdapter:
         if self._state:
             self.run.close()
         self._state = self._position.epoch = None
-        RUN.end_training()
+        if self._script:
+            self._script.end_training()
 
     def begin(
         self,
@@ -196,11 +202,12 @@ class TrainerAdapter:
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
             state.setup = Setup({**objects, **self._attributes.objects})
+            built = {}
             # A checkpoint that the framework has loaded has changed the objects.
-            built = (
-                describe(objects, state.state.settings.first, {"the loader": loader}) if RUN.pid and not step else {}
-            )
-        RUN.begin_training()
+            if self._script and not step:
+                built = describe(self._script, objects, state.state.settings.first, {"the loader": loader})
+        if self._script:
+            self._script.begin_training()
         if shard:
             state.state.shard, state.state.is_sharded = shard, True
         self.lifecycle.find_state(
@@ -299,9 +306,11 @@ class TrainerAdapter:
                 unfinished.
             is_between_epochs: whether a longer training would have had this very state before its next epoch.
         """
-        lifecycle, state = self.lifecycle, self._state
+        lifecycle = self.lifecycle
+        state = self._state
+        script = self._script
         is_protected = lifecycle.is_stepping or lifecycle.pending is not None
-        if is_protected and RUN.pid and any(gather(is_early and script_handlers.stop_request())):
+        if is_protected and script and any(gather(is_early and script_handlers.stop_request())):
             return
         script_handlers.forget_requests()
         if is_protected and state and self.directory:
@@ -309,20 +318,21 @@ class TrainerAdapter:
                 lifecycle.loop_exhausted()
                 lifecycle.confirm_end()
             # A restart after the last step has the final state only in memory.
-            is_unsaved = RUN.ending.is_kept and self.run.call.state_source != "disk"
+            is_unsaved = script and script.ending.is_kept and self.run.call.state_source != "disk"
             if (not self.has_ended or is_unsaved) and lifecycle.is_stepping:
                 is_first_end, self.has_ended, self._position.epoch = not self.has_ended, True, None
                 self._at_end = {
                     BETWEEN_EPOCHS: is_between_epochs if is_first_end else (self.saved or {}).get(BETWEEN_EPOCHS)
                 }
                 with lifecycle.collectives():
-                    if RUN.ending.is_kept and not self._at_end[BETWEEN_EPOCHS]:
-                        RUN.note_dead_end(self.run.step)
+                    if script and script.ending.is_kept and not self._at_end[BETWEEN_EPOCHS]:
+                        script.note_dead_end(self.run.step)
                         self.run.save_newest_snapshot()
                     state.before_snapshot()
                     self.run.keep_until_exit(state)
             self.run.training.mark(self.run.step, has_ended=True)
-            RUN.ending.note_final_state(self.run.step)
+            if script:
+                script.ending.note_final_state(self.run.step)
         else:
             lifecycle.checkpoint_begins()
         # A training that has turned out to be unsupported has a directory too.
@@ -332,13 +342,13 @@ class TrainerAdapter:
         own = entries(loop=(self.has_ended, self._beside() | self._at_end), frozen_weights=self._frozen.packed())
         if sketches := self._frozen.sketches():
             own |= entries(frozen_sketches=sketches)
-        return own | self._position.packed_epoch() | (packed_files() if RUN.pid else {})
+        return own | self._position.packed_epoch() | (packed_files(self._script) if self._script else {})
 
     def _note_end(self, *, has_ended: bool) -> None:
         if self.directory:
             _has_ended[urls.absolute(self.directory)] = has_ended
-            if RUN.pid:
-                RUN.note_trainers(have_ended=all(_has_ended.values()))
+            if self._script:
+                self._script.note_trainers(have_ended=all(_has_ended.values()))
             else:
                 _remove_at_exit(os.getpid())
 

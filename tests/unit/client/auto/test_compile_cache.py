@@ -207,8 +207,8 @@ def test_a_cache_that_cannot_be_written_is_only_a_warning(host, tmp_path, told, 
     (first := host("first", key=compile_cache.key_of([]))).send(USUAL)
     (tmp_path / "file").touch()
     travel = SimpleNamespace(compile_cache=CompileCache(first.memory, 2))
-    run = SimpleNamespace(pid=os.getpid(), travel=travel, directory=str(tmp_path / "run"))
-    monkeypatch.setattr(compiling, "RUN", run)
+    run = SimpleNamespace(is_in_script=True, travel=travel, directory=str(tmp_path / "run"))
+    monkeypatch.setattr(compiling, "current_run", lambda: run)
     monkeypatch.setattr(compilers, "describe_platform", list)
     monkeypatch.setattr(compilers, "caches_in_use", lambda compiler: {compiler: str(tmp_path / "file")})
     compiling._before_use("inductor")
@@ -224,11 +224,10 @@ def test_the_option_is_suggested_once_if_it_helps(tmp_path, told, monkeypatch, s
     notes = {}
     run = SimpleNamespace(travel=True, record=SimpleNamespace(rank=0), directory=directory or str(tmp_path))
     run.notes, run.note = notes, lambda name: notes.update({name: True})
-    monkeypatch.setattr(compiling, "RUN", run)
     monkeypatch.setattr(compilers, "seconds_of_compiling", lambda: seconds)
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("SEAMARK_KEEP_COMPILE_CACHE", setting)
     for _job in range(2):
         monkeypatch.setattr(compiling, "_is_settled", False)
-        compiling.suggest_option()
+        compiling.suggest_option(run)
     assert len(told) == count

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.logs import Tail
 from seamark._auto.files.outputs import MOST_PATHS, Outputs
+from seamark._auto.phases import RunPhase, ScriptPosition
 from seamark._auto.record import names
 from seamark._auto.record.events import DamagedRecord, Note, RunRecord, Wrote, read_events
 from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, Sources, judge
@@ -81,7 +82,7 @@ def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
 
 
 def test_the_record_is_bounded():
-    outputs = Outputs(record := RunRecord({}), [], hides=True)
+    outputs = Outputs(record := RunRecord({}), [], ScriptPosition(RunPhase.FIRST_SETUP))
     for number in range(3 * MOST_PATHS):
         outputs.add(f"/data/{number % 100}/{number}.jpg", "binary", is_new=True)
     assert len(record.read()) == MOST_PATHS
@@ -92,7 +93,9 @@ def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
         (first := tmp_path / f"{rank}.monday.log").write_text(str(rank))
         record = RunRecord({})
         record.rank = rank
-        assert Outputs(record, [], hides=True).link(new := str(tmp_path / f"{rank}.tuesday.log"), str(first))
+        assert Outputs(record, [], ScriptPosition(RunPhase.FIRST_SETUP)).link(
+            new := str(tmp_path / f"{rank}.tuesday.log"), str(first)
+        )
         assert os.path.samefile(new, first)
     (note,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert "0.monday.log" in note

@@ -6,7 +6,21 @@ import sys
 
 import pytest
 
+from seamark._base.transitions import InvalidTransition
 from seamark._engine.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
+
+
+@pytest.fixture(autouse=True)
+def _as_in_a_users_job(monkeypatch):
+    """The properties below also hold for sequences with events that the table lacks."""
+    monkeypatch.delenv("SEAMARK_STRICT_TRANSITIONS")
+
+
+def test_an_event_without_a_row_fails_in_tests_and_changes_nothing_in_a_job(monkeypatch):
+    assert transition(LoopPhase.FINISHED, LoopEvent.STATE_FOUND) == (LoopPhase.FINISHED, ())
+    monkeypatch.setenv("SEAMARK_STRICT_TRANSITIONS", "1")
+    with pytest.raises(InvalidTransition, match="FINISHED.*STATE_FOUND"):
+        transition(LoopPhase.FINISHED, LoopEvent.STATE_FOUND)
 
 
 def follow(events, phase=LoopPhase.SETUP):
@@ -31,6 +45,7 @@ RESUME = "STATE_FOUND LOOP_ENTERED POSITION_REACHED"
         ("LOOP_ENTERED", "TRAINING", "WATCH"),
         ("LOOP_ENTERED POSITION_REACHED", "TRAINING", ""),
         ("STATE_FOUND", "SEEKING", ""),
+        ("STATE_FOUND LOOP_ENTERED CODE_RERUNS", "SEEKING", "BEGIN_RERUN"),
         (RESUME, "TRAINING", "LOAD_STATE"),
         ("STATE_FOUND LOOP_ENTERED LOOP_LEFT", "SEEKING", "UNWATCH RESTORE_SIGTERM"),
         ("STATE_FOUND LOOP_ENTERED GAVE_UP", "REFUSED", ""),

@@ -21,7 +21,8 @@ from seamark._auto.files.writers.streams import Streams
 from seamark._auto.files.writers.thread_writes import ThreadWrites
 from seamark._auto.files.writers.updates import Access, FileUpdates
 from seamark._auto.files.writers.writings import Writings
-from seamark._auto.record.events import Event, Kind, RunRecord, Stage, Wrote, only
+from seamark._auto.phases import IN_LOOP, ScriptPosition
+from seamark._auto.record.events import Event, Kind, RunRecord, Wrote, only
 from seamark._worker.connection.notices import tell_user
 
 if TYPE_CHECKING:
@@ -41,7 +42,13 @@ class Writers:
     """
 
     def __init__(
-        self, record: RunRecord, earlier: list[Event], journal: Journal, aside: Aside, is_log: Callable[[str], bool]
+        self,
+        record: RunRecord,
+        earlier: list[Event],
+        journal: Journal,
+        position: ScriptPosition,
+        aside: Aside,
+        is_log: Callable[[str], bool],
     ) -> None:
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
@@ -50,7 +57,9 @@ class Writers:
         self._made = {path for path, each in journal.first.items() if each.is_new}
         self._emptied, self._read_in_steps, self._ignored = set[str](), set[str](), set[str]()
         self._inherited, self._mapped, self._mapped_at = set(open_for_writing()), set[str](), -math.inf
-        self._stage, self._thread, self._started_at = Stage(0), 0, time.time()
+        self._position = position
+        self._thread = 0
+        self._started_at = time.time()
         self._trains_since = self._resumed_from = math.inf
 
     # --- what the hooks report -----------------------------------------------------------------------------
@@ -63,12 +72,12 @@ class Writers:
 
     def note_emptied(self, path: str) -> None:
         """Notes that the script empties or removes a file. If its setup code does so, no other job needs the file."""
-        if not self._stage.is_training and len(self._emptied) < MOST_PATHS:
+        if self._position.phase not in IN_LOOP and len(self._emptied) < MOST_PATHS:
             self._emptied.add(path)
 
     def before_write(self, path: str, kind: Kind, *, appends: bool, may_be_log: bool) -> None:
         """Notes that the script opens a file with "w" or "a"."""
-        if self._stage.is_training and not appends and kind != "checkpoint":
+        if self._position.phase in IN_LOOP and not appends and kind != "checkpoint":
             self.rewrites.before_write(path)
         if path in self._read_in_steps or (appends and not may_be_log):
             self.before_update(path, "reopened", empties=False)
@@ -83,7 +92,7 @@ class Writers:
             self.note_emptied(path)
         if len(self._made) < MOST_PATHS and not os.path.lexists(path):
             self._made.add(path)
-        reopens_in = self._stage if self._stage.is_training and not empties else None
+        reopens_in = self._position.stage if self._position.phase in IN_LOOP and not empties else None
         if access != "reopened" or reopens_in:
             is_own = empties or path in self._emptied or self._is_in_own_directory(path)
             self.updates.before_open(path, access, is_own=is_own, is_new=path in self._made, reopens_in=reopens_in)
@@ -99,8 +108,12 @@ class Writers:
         """Notes that the script has begun to write ``path``, or has renamed a file to it."""
         if is_new and len(self._made) < MOST_PATHS:
             self._made.add(path)
-        if kind in ("checkpoint", "binary") and self._stage.is_training and threading.get_ident() != self._thread:
-            self.threads.add(path, self._stage, is_complete=is_renamed)
+        if (
+            kind in ("checkpoint", "binary")
+            and self._position.phase in IN_LOOP
+            and threading.get_ident() != self._thread
+        ):
+            self.threads.add(path, self._position.stage, is_complete=is_renamed)
 
     def before_step_reads(self, path: str) -> None:
         """Notes that a step reads a file of the run, and warns if it gets the version of a later step."""
@@ -123,21 +136,20 @@ class Writers:
         self.updates.before_script()
         atexit.register(self._at_exit, os.getpid())
 
-    def enter(self, stage: Stage) -> None:
-        """Switches to ``stage``. A training loop begins with the streams that the setup code has opened."""
-        self._stage = stage
-        if stage.is_training:
-            self._trains_since, self._thread = time.time(), threading.get_ident()
-            self.streams.follow(self._may_be_streams(self._held()), stage, math.inf, in_setup=True)
+    def begin_loop(self) -> None:
+        """Follows the streams that the setup code has opened. Call it when a training loop begins."""
+        self._trains_since = time.time()
+        self._thread = threading.get_ident()
+        self.streams.follow(self._may_be_streams(self._held()), self._position.stage, math.inf, in_setup=True)
 
     def at_snapshot(self) -> Metadata:
         """Returns the open streams, the content of the updated files, and the sizes of the growing ones."""
         self.threads.note_finished()
         held, portable = self._held(), self._record.portable
         found: Metadata = {}
-        if updated := self.updates.at_snapshot(held, self._stage, self._trains_since):
+        if updated := self.updates.at_snapshot(held, self._position.stage, self._trains_since):
             found["updated_files"] = {portable(path): content for path, content in updated.items()}
-        if streams := self.streams.follow(self._may_be_streams(held), self._stage, self._trains_since):
+        if streams := self.streams.follow(self._may_be_streams(held), self._position.stage, self._trains_since):
             found["streams"] = list(map(portable, streams))
         if growing := self.rewrites.at_snapshot(held):
             found["growing_files"] = {portable(path): size for path, size in growing.items()}
@@ -147,8 +159,8 @@ class Writers:
 
     def after_earlier_loop(self) -> None:
         """Gives the code after a finished training loop the files that this loop has written."""
-        self.streams.after_earlier_loop(self._stage)
-        self.updates.give_back(open_for_writing(), self._stage)
+        self.streams.after_earlier_loop(self._position.stage)
+        self.updates.give_back(open_for_writing(), self._position.stage)
 
     def resume(self, saved: Metadata, snapshot_at: float) -> None:
         """Continues the files from a snapshot, or names them."""
@@ -184,7 +196,7 @@ class Writers:
         self.threads.note_finished()
         if self._resumed_from == math.inf:
             self.undo()
-            if hasattr(sys, "last_value") and not self._stage:
+            if hasattr(sys, "last_value") and not self._position.stage:
                 self.updates.explain_failed_setup()
 
     def _waiting(self) -> list[Piece]:

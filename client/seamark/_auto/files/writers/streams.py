@@ -87,13 +87,13 @@ class Streams:
     def before_rerun(self, stage: int, snapshot_at: float) -> None:
         """Moves aside the streams that the start of the interrupted epoch may open again."""
         earlier = self._writings.of_rank().items()
-        self._put_away([path for path, each in earlier if each.phase == stage and each.at > snapshot_at])
+        self._put_away([path for path, each in earlier if each.stage == stage and each.at > snapshot_at])
 
     def after_earlier_loop(self, stage: int) -> None:
         """Puts back the streams that a finished training loop has completed."""
         earlier = self._writings.of_rank()
         for path, piece in self._aside.waiting(earlier).items():
-            if earlier[path].is_over and earlier[path].phase <= stage:
+            if earlier[path].is_over and earlier[path].stage <= stage:
                 with contextlib.suppress(OSError):
                     self._aside.put_back(piece)
                     self._completed(path)

@@ -66,7 +66,7 @@ class ThreadWrites:
                 due.append(path)
             elif path in self._unfinished and not each.in_setup:
                 # A later snapshot has a later time, even if its step is still before that write.
-                self._writings.begin(path, each.phase, in_setup=True)
+                self._writings.begin(path, each.stage, in_setup=True)
         for path in due:
             del self._unfinished[path]
             self._writings.end(path)

@@ -110,19 +110,21 @@ class FileUpdates:
             with contextlib.suppress(OSError):
                 self._put_away(path, each.rank)
 
-    def remove_for_setup(self, path: str) -> bool:
-        """Moves a file aside that repeated setup code removes, if a resume can give it back. Returns whether it did."""
-        if path not in self._writings.earlier or self._aside.waiting([path]):
-            return False
-        self._put_away(path, self._writings.earlier[path].rank)
-        self._own |= {path} - self._writings.shared
-        return True
+    def can_give_back(self, path: str) -> bool:
+        """Whether a resume can restore a file that is moved aside now."""
+        return path in self._writings.earlier and not self._aside.waiting([path])
+
+    def set_aside(self, path: str) -> None:
+        """Moves a file aside that repeated setup code removes. If that fails, the file stays."""
+        with contextlib.suppress(OSError):
+            self._put_away(path, self._writings.earlier[path].rank)
+            self._own |= {path} - self._writings.shared
 
     def give_back(self, held: Collection[str], stage: int | None = None) -> None:
         """Gives the files that were moved aside their latest content again: all, or those up to ``stage``."""
         earlier, parts = self._writings.of_rank(), []
         for path, piece in self._aside.waiting(earlier).items():
-            if stage is None or earlier[path].phase <= stage:
+            if stage is None or earlier[path].stage <= stage:
                 try:
                     self._changed_at[path] = self._aside.file_of(piece).stat().st_mtime
                     self._refill(path, piece) if path in held else self._aside.put_back(piece)

@@ -39,7 +39,7 @@ class Writings:
     def begin(self, path: str, stage: int, **flags: bool) -> None:
         """Records that the writer has ``path``, unless this process has done so. ``flags`` are fields of `Writing`."""
         if path not in self._present:
-            self._present[path] = replace(Writing(self._record.portable(path), self._writer, int(stage)), **flags)
+            self._present[path] = replace(Writing(self._record.portable(path), self._writer, stage), **flags)
             self._record.add(self._present[path])
 
     def end(self, path: str) -> None:

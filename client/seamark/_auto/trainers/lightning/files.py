@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from seamark._auto.adapters.attaching import is_on
+from seamark._auto.files.aside import Aside
+from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import checksum
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.adapter import TrainerAdapter
 from seamark._auto.trainers.lightning.loop import open_without_deleting, package_of, set_version, trained_batches
 from seamark._base.patching import replaced, wrapped
@@ -65,11 +67,11 @@ class Files:
         If there is no saved state, the logs start over.
         """
         trainer, package = self._trainer, package_of(self._trainer)
+        run = current_run()
         for logger, version in zip(self._numbered_loggers(), self._earlier.get("versions", ()), strict=False):
             # A run with a parent continues its logs only if it writes to the same place.
-            is_there = not RUN.parent or RUN.outputs.journal.has(
-                os.path.realpath(f"{logger.root_dir}/version_{version}")
-            )
+            path = os.path.realpath(f"{logger.root_dir}/version_{version}")
+            is_there = run is None or not run.parent or run.outputs.journal.has(path)
             if type(version) is int and is_there:
                 set_version(logger, version)
         if own_rank() == 0:
@@ -164,7 +166,8 @@ class _Table:
     def go_back(self, count: int, waiting: list[Mapping[str, Any]], last: int = 0) -> None:
         rows = self._rows()[: 1 + count]
         self._last = _checksum_of(rows[-1]) if rows[1:] else 0
-        if RUN.parent and rows and last not in (0, self._last):
+        run = current_run()
+        if run and run.parent and rows and last not in (0, self._last):
             tell_user(
                 f"{os.path.relpath(self._path)} is continued, but it no longer has the rows that the parent wrote"
             )
@@ -174,7 +177,10 @@ class _Table:
                 list(itertools.islice(lines, len(rows)))
                 start, end = file.tell(), file.seek(0, os.SEEK_END)
             # Only a run under --auto-resume has an end at which the rows could be dropped.
-            RUN.outputs.aside.cut(os.path.realpath(self._path), start, end, repeated_from=None if RUN.pid else 0)
+            if run:
+                run.outputs.aside.cut(os.path.realpath(self._path), start, end)
+            else:
+                Aside(RunRecord({})).cut(str(self._path), start, end, repeated_from=0)
         self._count, self._writer.metrics = len(rows[1:]), list(map(dict, waiting))
 
     def _rows(self) -> list[list[str]]:

@@ -24,7 +24,7 @@ from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, majo
 from seamark._auto.adapters.attributes import SCALARS, Holder
 from seamark._auto.record.directory import saved_at
 from seamark._auto.record.names import DIRECTORY
-from seamark._auto.run.script_run import RUN
+from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.lightning import loop as inside
 from seamark._auto.trainers.lightning.data import Loaders
@@ -428,8 +428,9 @@ class AsWithoutSeamark(FitLoop):
     def _choose(self, given: Any) -> Any:
         first = self._files.first_checkpoint(given)
         self._left_out = given if self._has_state else None
-        if self._left_out:
-            RUN.before_read(os.path.realpath(given))
+        run = current_run()
+        if run and self._left_out:
+            run.before_read(os.path.realpath(given))
         return None if self._has_state else first
 
     def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
