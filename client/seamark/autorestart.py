@@ -16,6 +16,7 @@ from collections.abc import Collection
 
 from seamark._base import environment as names
 from seamark._base.container_init import fork_below_init
+from seamark._base.job_settings import INSECURE
 from seamark._base.system_calls import why_unsupported
 from seamark.monitor.backoff import Lives
 from seamark.monitor.launch import LaunchedRank, MonitorError
@@ -77,7 +78,7 @@ def fork_and_monitor(
         raise MonitorError(why)
     _check_can_fork()
     fork_below_init()
-    place = LaunchedRank.read(os.environ, insecure=insecure or os.environ.get("SEAMARK_INSECURE") == "1")
+    place = LaunchedRank.read(os.environ, insecure=insecure or INSECURE.read())
     Monitor(place, restart_delay, max_restarts, frozenset(clean_exit_codes) | {0}).run()
 
 

@@ -25,6 +25,7 @@ import zmq
 from msgspec import Struct
 
 from seamark._base.disk_space import NO_ROOM
+from seamark._base.job_settings import PORT
 from seamark._base.system_calls import why_unsupported
 from seamark.protocol import keys
 from seamark.protocol.keys import Key
@@ -40,7 +41,7 @@ from seamarkd.agent.rules.state import Node
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.directories import keep_from_cleaners, private, private_if_room, run_directory_with_room
-from seamarkd.config.rendezvous import PORT, Rendezvous
+from seamarkd.config.rendezvous import Rendezvous
 from seamarkd.config.settings import AgentSettings
 from seamarkd.config.shared_secret import JobKeys
 from seamarkd.coordinator.model.cluster import Cluster

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import torch
 import torch.distributed as dist
 
-from seamark._base.environment import JOB_SECRET
+from seamark._base.job_settings import JOB_SECRET
 from seamark._state.transfer import exchange
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.mirror import Mirror
@@ -63,7 +63,7 @@ def outcome(part: Callable[[int], bytes], rank: int) -> str:
 
 def run(rank: int) -> None:
     faulthandler.dump_traceback_later(60)  # If a rank hangs, the test's output shows where.
-    os.environ[JOB_SECRET] = SECRETS[sys.argv[2 + rank]]
+    os.environ[JOB_SECRET.name] = SECRETS[sys.argv[2 + rank]]
     store = dist.TCPStore("127.0.0.1", int(sys.argv[1]))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
     outcomes = [outcome(part, rank) for part in (gathered, restored, mirrored)]

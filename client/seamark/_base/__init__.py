@@ -6,8 +6,8 @@ and ``timers``.
 Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``main_script``,
 ``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
-Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``nccl_files``, ``transitions`` and
-``value_checks``.
+Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``nccl_files``,
+``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
 
 Files and text: ``disk_space``, ``files``, ``passwords``, ``script_files``, ``shortening`` and ``urls``.
 """

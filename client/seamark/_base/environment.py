@@ -1,9 +1,7 @@
-"""The environment variables by which an agent tells a worker its place in the job."""
+"""The environment variables that Seamark sets for a worker. Those that a user sets are in ``job_settings``."""
 
 from __future__ import annotations
 
-import contextlib
-import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -36,13 +34,6 @@ JOB_LIGHTHOUSE = "SEAMARK_JOB_LIGHTHOUSE"
 """Equal to ``LIGHTHOUSE_ADDRESS`` if Seamark has set that for the worker, and not the user."""
 SECURITY_KEYS = "SEAMARK_SECURITY_KEYS"
 """The directory with this host's keys; the daemons' setting ``security.keys``."""
-JOB_SECRET = "SEAMARK_JOB_SECRET"
-"""The random secret that authenticates a job's ranks to each other (``seamark._torch.membership``).
-
-``seamark run`` sets it unless the user has. If it is empty, any peer is accepted.
-"""
-REFUSE_RELAYS = "SEAMARK_REFUSE_RELAYS"
-"""The user sets it to 1 so that NAT, a proxy or a stranger between two ranks is an error, and not only a warning."""
 VIRTUAL_LOCAL_RANK = "SEAMARK_VIRTUAL_LOCAL_RANK"
 """Set by ``seamark run --virtual-local-rank``: the agent gives each worker LOCAL_RANK 0."""
 SEPARATE_STDERR = "SEAMARK_SEPARATE_STDERR"
@@ -51,15 +42,6 @@ STDERR_COPY = "SEAMARK_STDERR_COPY"
 """The file beside a worker's log in which it repeats what it writes to ``sys.stderr``."""
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
-IDLE_TIMEOUT = "SEAMARK_IDLE_TIMEOUT"
-DEADLOCK_TIMEOUT = "SEAMARK_DEADLOCK_TIMEOUT"
-WAIT_TIMEOUT = "SEAMARK_WAIT_TIMEOUT"
-STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
-STOPPED_TIMEOUT = "SEAMARK_STOPPED_TIMEOUT"
-HOST_TIMEOUT = "SEAMARK_HOST_TIMEOUT"
-"""User settings: how long a job outside of the wrapper may make no progress, in seconds or ``none``."""
-SAVE_WHILE_WAITING = "SEAMARK_SAVE_WHILE_WAITING"
-"""User setting: the seconds after which hosts that wait for another one save their snapshots, or ``none``."""
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 """Set by ``seamark run --auto-resume``, to a random text that is the same in all processes of the job."""
 COMMAND = "SEAMARK_COMMAND"
@@ -85,20 +67,8 @@ STOP_IF_DIFFERENT = "SEAMARK_STOP_IF_DIFFERENT"
 """Set by ``seamark run --stop-if-different``."""
 DRILL = "SEAMARK_DRILL"
 """Set by ``seamark run --drill``, and by the coordinator for each start of the workers, to a `DrillStage`."""
-COPY_OUTPUTS = "SEAMARK_COPY_OUTPUTS"
-KEEP_FINISHED = "SEAMARK_KEEP_FINISHED"
-"""User settings, 0 or 1, which ``seamark run --copy-outputs`` and ``--keep-finished`` set too."""
-KEEP_COMPILE_CACHE = "SEAMARK_KEEP_COMPILE_CACHE"
-"""A user setting, 0 or 1, which ``seamark run --keep-compile-cache`` sets too."""
-INCLUDE_OUTPUTS = "SEAMARK_INCLUDE_OUTPUTS"
-EXCLUDE_OUTPUTS = "SEAMARK_EXCLUDE_OUTPUTS"
-"""User settings: paths and patterns, separated by colons. ``--include-output`` and ``--exclude-output`` add to them."""
 JOB_FILES = "SEAMARK_JOB_FILES"
 """Set by ``seamark run`` to the directories of its own logs and records, which are no outputs of the run."""
-SAME_RUN = "SEAMARK_SAME_RUN"
-"""The user sets it to resume a state whose fingerprint differs."""
-OWN_FILES = "SEAMARK_OWN_FILES"
-"""The user sets it if no other job writes the files that the run has created, so that a resume may restore them."""
 CHOSEN_THREADS = "SEAMARK_CHOSEN_THREADS"
 """Equal to OMP_NUM_THREADS if Seamark has set that for the only worker of a node, and not the user."""
 STARTUP_DIRECTORY = "/seamark/_startup"
@@ -109,45 +79,10 @@ VERIFY_SEED = "SEAMARK_VERIFY_SEED"
 """Set by ``seamark verify`` to a value shared by all its jobs, so that unseeded scripts can be compared."""
 STRICT_TRANSITIONS = "SEAMARK_STRICT_TRANSITIONS"
 """Set by Seamark's tests, so that a transition which a table lacks is an error."""
-OWN_PACKAGES = "SEAMARK_OWN_PACKAGES"
-IGNORED_FILES = "SEAMARK_IGNORED_FILES"
-"""User settings: ``OWN_PACKAGES`` adds installed packages to the user code, ``IGNORED_FILES`` excludes files."""
-TRAINER_DIR = "SEAMARK_TRAINER_DIR"
-"""User setting: where to save the state of a job's first trainer, instead of its output directory."""
-WARM_NODES = "SEAMARK_WARM_NODES"
-"""User setting: the number of free nodes that keep the job's fork server ready."""
-TIME_STEPS = "SEAMARK_TIME_STEPS"
-"""The user sets it to 0 so that the ranks don't measure their steps (``seamark._worker.activity.compute_time``)."""
 LEAVE_SLOW_HOSTS = "SEAMARK_LEAVE_SLOW_HOSTS"
 """Set by ``seamark run --leave-slow-hosts`` to its seconds. The coordinator reads it in the job's environment."""
-MAX_OVERHEAD = "SEAMARK_MAX_OVERHEAD"
-"""The user sets it for ``--auto-resume``: the share of the time that snapshots may take, ``auto`` or ``none``."""
-KEEP_FROZEN = "SEAMARK_KEEP_FROZEN"
-"""The user sets it to 1 so that the snapshots of a custom loop have its frozen weights too."""
-LEAVE_OUT = "SEAMARK_LEAVE_OUT"
-"""User setting: the names of variables that are neither saved nor restored, separated by commas."""
-PROBE_AT_SIGTERM = "SEAMARK_PROBE_AT_SIGTERM"
-"""The user sets it to 0 so that a rank exits right after its save, without recording the next step."""
-SAVE_EVERY = "SEAMARK_SAVE_EVERY"
-MAX_INTERVAL = "SEAMARK_MAX_INTERVAL"
-PLAIN_SAVE_AT_SIGTERM = "SEAMARK_PLAIN_SAVE_AT_SIGTERM"
-KEPT_SAVES = "SEAMARK_KEPT_SAVES"
-KEEP_HOURS = "SEAMARK_KEEP_HOURS"
-MIRROR_EVERY = "SEAMARK_MIRROR_EVERY"
-MIRROR_INTERFACE = "SEAMARK_MIRROR_INTERFACE"
-"""User settings for saving, retaining and mirroring the state (``seamark._worker.state_settings``)."""
-SAVE_TIMEOUT = "SEAMARK_SAVE_TIMEOUT"
-"""User setting: the seconds allowed for saving on SIGTERM, and for the emergency checkpoint after the ranks exit."""
-DEFAULT_SAVE_TIMEOUT = 30.0
 SAVE_PERIODS = 10
 """The maximum number of timeout periods for an emergency checkpoint, provided that it writes data in each period."""
-LONGEST_SAVE_TIMEOUT = 86_400.0
-OUTAGE_TIMEOUT = "SEAMARK_OUTAGE_TIMEOUT"
-"""User setting: the seconds for which a job that has trained retries errors of the network or of storage."""
-DEFAULT_OUTAGE_TIMEOUT = 900.0
-BUCKET_TIMEOUT = "SEAMARK_BUCKET_TIMEOUT"
-"""User setting: the seconds for which a request is retried while a bucket is unreachable or busy."""
-DEFAULT_BUCKET_TIMEOUT = 120.0
 PLAIN_LOOP_ROUTE = "#loops"
 """The suffix after the incarnation in the identity of a worker's socket for loops outside of the wrapper."""
 RESTART_ALL_EXIT_CODE = 119
@@ -156,83 +91,6 @@ STORE_OFFSET = 2
 """The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
 STORE = "SEAMARK_STORE"
 """``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
-
-
-def switch_in(environ: Mapping[str, str], name: str) -> bool | None:
-    """Returns whether the variable ``name`` is 1, or None if it is not set. Raises a ValueError if it is invalid."""
-    if (text := environ.get(name, "").strip()) not in ("", "0", "1"):
-        raise ValueError(f"{name}={text} is not a switch: set it to 0 or 1")
-    return text == "1" if text else None
-
-
-def listed_in(environ: Mapping[str, str], name: str) -> list[str]:
-    """Returns the texts that colons separate in the variable ``name``."""
-    return [*filter(None, environ.get(name, "").split(os.pathsep))]
-
-
-def timeout_setting(environ: Mapping[str, str], name: str) -> float | None:
-    """Returns the seconds that the variable ``name`` sets: 0.0 for ``none``, and None if it is not set.
-
-    Raises:
-        ValueError: the variable is neither a number above 0 nor ``none``.
-    """
-    text = environ.get(name, "").strip()
-    if not text:
-        return None
-    if text.lower() == "none":
-        return 0.0
-    with contextlib.suppress(ValueError):
-        if 0 < (seconds := float(text)) < 1e9:
-            return seconds
-    raise ValueError(f"{name}={text} is not a valid timeout: set it to seconds above 0, or to none")
-
-
-def parse_save_timeout(text: str) -> float:
-    """Parses a save timeout in seconds.
-
-    Raises a ValueError for invalid text. Its message is worded to follow the environment variable's name and value.
-    """
-    with contextlib.suppress(ValueError):
-        if 0 < (seconds := float(text)) <= LONGEST_SAVE_TIMEOUT:
-            return seconds
-    raise ValueError(
-        f"is not a valid save timeout: set it to seconds above 0, such as 120, at most {LONGEST_SAVE_TIMEOUT:g}"
-    )
-
-
-def save_timeout(environ: Mapping[str, str]) -> float:
-    """Returns the save timeout in seconds from ``environ``, or the default if it is unset or invalid."""
-    with contextlib.suppress(ValueError):
-        return parse_save_timeout(environ.get(SAVE_TIMEOUT, ""))
-    return DEFAULT_SAVE_TIMEOUT
-
-
-def outage_timeout(environ: Mapping[str, str]) -> float:
-    """Returns the outage timeout in seconds from ``environ``, infinite for ``none``. Raises a ValueError if invalid."""
-    text = environ.get(OUTAGE_TIMEOUT, "").strip()
-    if text.lower() == "none":
-        return math.inf
-    with contextlib.suppress(ValueError):
-        if 0 <= (seconds := float(text or DEFAULT_OUTAGE_TIMEOUT)) < 1e9:
-            return seconds
-    raise ValueError(
-        f"{OUTAGE_TIMEOUT}={text} is not a valid timeout: set it to seconds, to 0 to wait for no outage, or to none"
-    )
-
-
-def parse_bucket_timeout(text: str) -> float:
-    """Parses a bucket timeout in seconds. Raises a ValueError like `parse_save_timeout`."""
-    with contextlib.suppress(ValueError):
-        if 0 <= (seconds := float(text)) < math.inf:
-            return seconds
-    raise ValueError("is not a number of seconds: set it to 0 or more, such as 600")
-
-
-def bucket_timeout(environ: Mapping[str, str]) -> float:
-    """Returns the bucket timeout in seconds from ``environ``, or the default if it is unset or invalid."""
-    with contextlib.suppress(ValueError):
-        return parse_bucket_timeout(environ.get(BUCKET_TIMEOUT, ""))
-    return DEFAULT_BUCKET_TIMEOUT
 
 
 class DrillStage(StrEnum):

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType
 
-from seamark._base.environment import IGNORED_FILES, OWN_PACKAGES
+from seamark._base.job_settings import IGNORED_FILES, OWN_PACKAGES
 from seamark._base.source_files import STANDARD_LIBRARY
 
 SEAMARK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -40,7 +40,7 @@ def is_users_file(path: str) -> bool:
         return False
     _, is_installed, module = path.rpartition("-packages/")
     if is_installed:
-        own = (package.replace(".", "/") for package in _listed(OWN_PACKAGES))
+        own = (package.replace(".", "/") for package in OWN_PACKAGES.read())
         return any(module.startswith((f"{package}/", f"{package}.py")) for package in own)
     return bool(path) and not path.startswith(NOT_THE_USERS)
 
@@ -79,12 +79,8 @@ def is_users_class(kind: type, counts: Callable[[str], bool] = is_training_file)
 
 
 def _is_ignored(path: str) -> bool:
-    ignored = (*LIBRARIES_IN_CHECKOUTS, *_listed(IGNORED_FILES))
+    ignored = (*LIBRARIES_IN_CHECKOUTS, *IGNORED_FILES.read())
     return any(fnmatch.fnmatchcase(path, f"*/{pattern}") or path == pattern for pattern in ignored)
-
-
-def _listed(variable: str) -> list[str]:
-    return [part.strip() for part in os.environ.get(variable, "").split(",") if part.strip()]
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:

@@ -27,6 +27,7 @@ from typing import Any
 
 from seamark._base.environment import RESUME_FROM
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import Overhead
 from seamark._engine.drill import prepare_drill
 from seamark._engine.duties import Duties, Duty
 from seamark._engine.intervals import Failures
@@ -42,7 +43,6 @@ from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.errors.hook_errors import Unsupported, contained, has_failed
 from seamark._worker.errors.training_errors import LatestTraining, begin_training
-from seamark._worker.state_settings import Overhead
 
 UNEVEN = "a loop has ended on some ranks while the others are still training"
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
+from seamark._base.job_settings import MAX_INTERVAL, Overhead
 from seamark._base.shortening import size_in_words
 from seamark._engine.intervals import Failures, longest_interval
-from seamark._worker.state_settings import Overhead, StateSettings
 
 CREDIT = 2.0
 """Every step gets a snapshot until snapshots have cost this many seconds, so a short test repeats only one step."""
@@ -73,7 +73,7 @@ class Pacing:
         share: the ``max_overhead`` argument of `seamark.track`.
 
     Attributes:
-        max_interval: as in ``StateSettings``.
+        max_interval: the value of ``SEAMARK_MAX_INTERVAL``.
         is_asked: whether a snapshot should come soon, ahead of its interval.
         is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
@@ -83,7 +83,7 @@ class Pacing:
     """
 
     def __init__(self, share: Overhead) -> None:
-        self.share, self.failures, self.max_interval = share, Failures(), StateSettings().max_interval
+        self.share, self.failures, self.max_interval = share, Failures(), MAX_INTERVAL.default
         self.is_asked = self.is_in_last_epoch = self.is_reported = self.has_probed = self.is_provisional = False
         self.mean_cost = self._since_snapshot = self._trained = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0

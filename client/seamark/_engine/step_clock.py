@@ -12,13 +12,13 @@ from typing import Any
 
 import torch
 
+from seamark._base.job_settings import MAX_INTERVAL, Overhead
 from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.host.host_memory import HostMemory
-from seamark._worker.state_settings import Overhead, StateSettings
 from seamark._worker.stops.drill_stage import follows_drill
 
 
@@ -70,7 +70,7 @@ class StepClock:
         self._area = area = memory.area(f"pacing {own_rank()}") if memory else None
         header = area.read_header() if area else b""
         self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
-        self.pacing.share, self.pacing.max_interval = share, StateSettings.read().max_interval
+        self.pacing.share, self.pacing.max_interval = share, MAX_INTERVAL.read()
         self.watches: deque[Stopwatch] = deque()
         self._in_snapshot = 0.0
         self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))

@@ -25,8 +25,17 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from seamark._base.environment import RESUME_STEP
+from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import (
+    KEPT_SAVES,
+    PLAIN_SAVE_AT_SIGTERM,
+    PROBE_AT_SIGTERM,
+    SAVE_TIMEOUT,
+    Overhead,
+    checked_settings,
+)
+from seamark._base.unknown_variables import unknown_variables
 from seamark._engine.bad_steps.guard import StepGuard
 from seamark._engine.final_state import write_apart
 from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
@@ -57,7 +66,6 @@ from seamark._worker.calls.call import Call
 from seamark._worker.calls.running_calls import watched
 from seamark._worker.connection.notices import abort_job, report_save, report_training, tell_if_alone, tell_user
 from seamark._worker.errors.hook_errors import contained, has_failed
-from seamark._worker.state_settings import Overhead, StateSettings
 from seamark._worker.stops.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 from seamark.checkpointing.marks import CheckpointError
@@ -134,13 +142,15 @@ class TrainingRun:
 
         ``entry`` names the function that the script called, for use in messages.
         """
-        settings = StateSettings.read()
-        call, kept = self.call, settings.kept_saves
+        _check_variables()
+        call = self.call
         # A new training frees the memory of those that have ended.
         write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
-        self._saves_plainly = settings.plain_save_at_sigterm
-        self._directory = open_directory(self.training.directory, kept) if self.training.directory else None
+        self._saves_plainly = PLAIN_SAVE_AT_SIGTERM.read()
+        self._directory = (
+            open_directory(self.training.directory, KEPT_SAVES.read()) if self.training.directory else None
+        )
         call.begin_training(self.training.number)
         if own_rank() == 0:
             report_training(self._directory.path if self._directory else None)
@@ -513,9 +523,9 @@ class TrainingRun:
         self._exit_at_sigterm(self.step, self._outcome(error), self._begin_probe() if has_next_step else None)
 
     def _begin_probe(self) -> SigtermProbe | None:
-        settings, seconds = StateSettings.read(), seconds_for_probe(self._pacing.step_seconds)
-        is_wanted = settings.probe_at_sigterm and self.has_records and self._disk is not None
-        probes = is_wanted and seconds <= settings.save_timeout / 2 and has_got_sigterm()
+        seconds = seconds_for_probe(self._pacing.step_seconds)
+        is_wanted = PROBE_AT_SIGTERM.read() and self.has_records and self._disk is not None
+        probes = is_wanted and seconds <= SAVE_TIMEOUT.read() / 2 and has_got_sigterm()
         is_everywhere = on_all_ranks(probes)
         with self.call.fence.atomic():
             return SigtermProbe(seconds, on_all_ranks=is_everywhere) if probes else None
@@ -770,3 +780,11 @@ def explained() -> Iterator[None]:
     except RestartAbort as abort:
         abort_job(abort.reason)
         raise
+
+
+def _check_variables() -> None:
+    """Raises a ValueError for an invalid setting, and warns of unknown ones if ``seamark run`` has not done so."""
+    checked_settings(os.environ)
+    if own_rank() == 0 and (ADDRESS not in os.environ or ALONE in os.environ):
+        for warning in unknown_variables(os.environ):
+            tell_user(warning)

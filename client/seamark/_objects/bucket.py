@@ -18,7 +18,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from seamark._base.environment import BUCKET_TIMEOUT, VERIFY_RUN, WORKER, bucket_timeout
+from seamark._base.environment import VERIFY_RUN, WORKER
+from seamark._base.job_settings import BUCKET_TIMEOUT
 from seamark._objects import outages
 from seamark._objects.credentials import bucket_of, environment_for
 from seamark._objects.store import Listing, ObjectStore, StoreError
@@ -98,7 +99,7 @@ class Bucket(ObjectStore):
         is_large = into is not None or sum(map(len, pieces)) > LARGE
         timeout = LONGEST_TRANSFER if is_large else LONGEST_REQUEST
         connection, failure = _Connection(bucket_of(self.location)), f"can't {action} objects in {self.location}"
-        patience = bucket_timeout(os.environ) if self.patience is None else self.patience
+        patience = BUCKET_TIMEOUT.read_or_default(os.environ) if self.patience is None else self.patience
         with contextlib.suppress(ConnectionError):  # the wait reports it
             send(connection.socket, BucketRequest(action, self.location, list(keys), patience, timeout), pieces)
         deadline = time.monotonic() + patience + 2 * timeout

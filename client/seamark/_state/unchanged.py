@@ -9,15 +9,14 @@ and a tensor that is left out may differ by as much as ``last_bits`` allows.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
-from seamark._base.environment import KEEP_FROZEN, LEAVE_OUT
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import KEEP_FROZEN, LEAVE_OUT
 from seamark._state.checksums import content_of
 from seamark._state.last_bits import Sketcher, name_other_last_bits
 from seamark._state.loaders.batch_digest import digest_of_batch
@@ -46,7 +45,7 @@ def sample_frozen(models: Iterable[nn.Module]) -> Samples:
     """Returns a cheap signature of each frozen tensor, keyed by id. Called at the start of any loop that may train."""
     frozen = {id(tensor): tensor for model in models for tensor in _frozen_in(model)}
     is_large = sum(tensor.numel() * tensor.itemsize for tensor in frozen.values()) >= LEAST_BYTES
-    is_wanted = is_large and os.environ.get(KEEP_FROZEN, "") in ("", "0")
+    is_wanted = is_large and not KEEP_FROZEN.read()
     tables = {key: tensor.numel() * tensor.itemsize for key, tensor in frozen.items() if _may_be_table(tensor)}
     saved = tables if sum(tables.values()) <= MOST_TABLE_BYTES else {}
     return {key: _sample(tensor) for key, tensor in frozen.items() if key not in saved} if is_wanted else {}

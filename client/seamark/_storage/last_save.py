@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
 
-from seamark._base.environment import save_timeout
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
 from seamark._storage.disk.snapshot_places import InFolder, InStore
@@ -49,7 +49,7 @@ class LastSave:
         self._reported, self.error = order.reported, ""
         for variables in memory.headers(ACCESS):
             os.environ.update(json.loads(variables))
-        store = store_at(order.directory, save_timeout(os.environ) / 2)
+        store = store_at(order.directory, SAVE_TIMEOUT.read_or_default(os.environ) / 2)
         self._place = InStore(store, order.job) if store else InFolder(order.directory, order.job)
         self._doubt = store.doubt if store else ""
         self._step, self._saved = order.finished, order.on_disk

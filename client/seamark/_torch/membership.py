@@ -26,7 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark._base.environment import JOB_SECRET, REFUSE_RELAYS
+from seamark._base.job_settings import JOB_SECRET, REFUSE_RELAYS
 from seamark._torch.gloo_sockets import GlooLoop
 
 RELAYED = "a connection of a rank does not end at another rank"
@@ -76,7 +76,7 @@ class Proofs:
                     f"{JOB_SECRET} yourself, give all ranks the same value. Otherwise close the job's ports to "
                     "strangers"
                 )
-        if is_relayed(received) and os.environ.get(REFUSE_RELAYS, "") not in ("", "0"):
+        if is_relayed(received) and REFUSE_RELAYS.read():
             return f"{RELAYED}, and {REFUSE_RELAYS} is set. Close the job's ports to strangers, or unset it behind NAT"
         return ""
 
@@ -93,7 +93,7 @@ def is_relayed(received: Sequence[bytes]) -> bool:
 
 def job_secret() -> bytes:
     """Returns the job's secret, or empty bytes if it has none."""
-    return os.fsencode(os.environ.get(JOB_SECRET, ""))
+    return os.fsencode(os.environ.get(JOB_SECRET.name, ""))
 
 
 def check_members(group: Any, loops: Sequence[GlooLoop]) -> None:

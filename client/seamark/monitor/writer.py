@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 
 from seamark._base import environment as names
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._worker.host.host_memory import SAVE_ORDER, HostMemory
 
 
@@ -43,12 +44,12 @@ class RankWriter:
         if process is None:
             return
         try:
-            process.communicate(timeout=(seconds := names.save_timeout(os.environ)))
+            process.communicate(timeout=(seconds := SAVE_TIMEOUT.read_or_default(os.environ)))
         except subprocess.TimeoutExpired:
             process.kill()
             self._report(
                 f"the emergency checkpoint did not finish within {seconds:g} s: check the storage, or raise "
-                f"{names.SAVE_TIMEOUT}"
+                f"{SAVE_TIMEOUT}"
             )
         if process.returncode:
             self._report(f"the emergency checkpoint may be missing: its writer ended with {process.returncode}")

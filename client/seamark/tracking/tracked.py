@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from seamark._base.job_settings import SAVE_EVERY, Overhead
 from seamark._base.patching import before_call
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
@@ -41,7 +42,6 @@ from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.calls.running_calls import current_call
 from seamark._worker.connection.notices import tell_user
-from seamark._worker.state_settings import Overhead, StateSettings
 
 T = TypeVar("T")
 Site = tuple[str, int]
@@ -96,7 +96,7 @@ def track(
     if not isinstance(directory, str | os.PathLike | None):
         raise TypeError('track() takes a directory first, and the objects by name: track("ckpt", model=model)')
     if save_every is None:
-        save_every = StateSettings.read().save_every
+        save_every = SAVE_EVERY.read()
     if save_every is not None and not save_every >= 0:
         raise ValueError(f"save_every must be 0 or more seconds, not {save_every!r}")
     if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":

@@ -17,7 +17,7 @@ from rich.text import Text
 from seamark.protocol.authority import KEY_ROLES, KeyRole
 from seamark.protocol.keys import KEY, NAME, REVOKED, AllowList, Key, KeysError, check_directory, read, revoke, write
 from seamark.protocol.sockets import new_pair
-from seamarkd.cli.options import config_option
+from seamarkd.cli.options import UserPath, config_option
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.errors import StateError
@@ -57,7 +57,7 @@ def options(function: F) -> F:
         config_option,
         click.option(
             "--keys",
-            type=click.Path(path_type=Path),
+            type=UserPath(path_type=Path),
             help="The directory of the keys. Default: security.keys, else 'keys' in the state directory.",
         ),
     ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -9,21 +10,15 @@ import click
 
 from seamark._base.urls import real, url_problem
 
-config_option = click.option(
-    "--config",
-    type=click.Path(path_type=Path),
-    help="The configuration file. Default: $SEAMARK_CONFIG, else this host's file and /etc/seamark/seamark.toml.",
-)
-copies_option = click.option(
-    "--books",
-    "copies",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    metavar="DIR",
-    help="Read the copy of the job's records that seamark run --books DIR made.",
-)
+
+class UserPath(click.Path):
+    """A click parameter type for a path that may begin with ``~``, which a shell leaves alone after ``--option=``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(os.path.expanduser(value), param, ctx)
 
 
-class LocalPath(click.Path):
+class LocalPath(UserPath):
     """A click parameter type for a local path, which rejects URLs."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -43,9 +38,21 @@ class PathOrBucket(click.ParamType[str]):
 
         if problem := problem_with(str(value)):
             self.fail(problem, param, ctx)
-        return real(str(value))
+        return real(os.path.expanduser(str(value)))
 
 
+config_option = click.option(
+    "--config",
+    type=UserPath(path_type=Path),
+    help="The configuration file. Default: $SEAMARK_CONFIG, else this host's file and /etc/seamark/seamark.toml.",
+)
+copies_option = click.option(
+    "--books",
+    "copies",
+    type=UserPath(path_type=Path, exists=True, file_okay=False),
+    metavar="DIR",
+    help="Read the copy of the job's records that seamark run --books DIR made.",
+)
 jobs_option = click.option(
     "--checkpoint-dir",
     type=PathOrBucket(),

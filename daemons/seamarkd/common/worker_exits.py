@@ -6,7 +6,8 @@ import re
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 
-from seamark._base.environment import DEFAULT_SAVE_TIMEOUT, SAVE_PERIODS, save_timeout
+from seamark._base.environment import SAVE_PERIODS
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import shortened, without_full_stop
 from seamark.protocol.messages import Cause
 
@@ -14,7 +15,7 @@ ABORT_EXIT_CODE = 130
 """Exit code of a worker that raised RestartAbort. The job ends without a restart."""
 TERMINATED = frozenset({128 + signal.SIGTERM, -signal.SIGTERM})
 """Exit statuses of a worker that was stopped by SIGTERM."""
-PREEMPTION_GRACE = DEFAULT_SAVE_TIMEOUT
+PREEMPTION_GRACE = SAVE_TIMEOUT.default
 """Default number of seconds that workers have for an emergency checkpoint when their host is preempted."""
 LONGEST_GRACE = 300.0
 """Maximum grace period, in seconds. If a cloud gives more notice, workers keep training until this much is left."""
@@ -56,13 +57,13 @@ def preemption_grace(env: Mapping[str, str], announced: float) -> float:
     a shorter period is returned unchanged.
     """
     if announced == PREEMPTION_GRACE:
-        return save_timeout(env)
-    return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else announced
+        return SAVE_TIMEOUT.read_or_default(env)
+    return max(announced, SAVE_TIMEOUT.read_or_default(env)) if announced > PREEMPTION_GRACE else announced
 
 
 def longest_stop(env: Mapping[str, str], periods: int = SAVE_PERIODS) -> float:
     """Returns the maximum seconds from SIGTERM to a job's end. The workers get time to save, and then the writer."""
-    return (1 + periods) * save_timeout(env) + STOP_MARGIN
+    return (1 + periods) * SAVE_TIMEOUT.read_or_default(env) + STOP_MARGIN
 
 
 def discarded_cause(status: int) -> Cause:

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from seamark._base.setting_types import SWITCH_WORDS
 from seamark._base.value_checks import suggest
 from seamark.protocol.default_addresses import chosen_run_directory, claim, directory_of_sockets, shared_addresses
 from seamark.protocol.interfaces import each_address
@@ -39,9 +40,10 @@ from seamarkd.config.toml_files import read_toml
 from seamarkd.config.validation import find_problems, parse_endpoint
 from seamarkd.errors import StateError
 
+VARIABLES = {"SEAMARK_" + key.replace(".", "_").upper(): key for key in KEYS}
+"""The key of each setting, by the name of its environment variable."""
 SYSTEM_FILE = Path("/etc/seamark/seamark.toml")
 SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
-BOOLEANS = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
 HOST_WATCH = ("agent.health_checks", "agent.health_interval", "agent.health_timeout", "agent.preemption_notice")
 
 Found = dict[str, tuple[str, object]]
@@ -51,9 +53,9 @@ Found = dict[str, tuple[str, object]]
 def named_file(config: Path | None, environ: Mapping[str, str]) -> Path | None:
     """The file that the user names: ``config``, else ``$SEAMARK_CONFIG``."""
     if config is not None:
-        return config
+        return config.expanduser()
     named = environ.get("SEAMARK_CONFIG")
-    return Path(named) if named else None
+    return Path(os.path.expanduser(named)) if named else None
 
 
 def config_files(config: Path | None, environ: Mapping[str, str]) -> list[Path]:
@@ -175,18 +177,6 @@ def _is_own(address: str) -> bool:
     return not port or (is_loopback(host) and not held_by_others(int(port)))
 
 
-def unknown_variables(environ: Mapping[str, str]) -> list[str]:
-    """Returns a warning for each environment variable that looks like a misspelled setting. ``load`` ignores these."""
-    valid = [_variable(key) for key in KEYS]
-    sections = tuple(f"SEAMARK_{section.upper()}_" for section in SECTIONS)
-    unknown = (name for name in environ if name.upper().startswith(sections) and name not in valid)
-    return [f"{name}: no such setting; {suggest(name.upper(), valid)}" for name in sorted(unknown)]
-
-
-def _variable(key: str) -> str:
-    return "SEAMARK_" + key.replace(".", "_").upper()
-
-
 def _default(field: msgspec.structs.FieldInfo) -> object:
     return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
 
@@ -194,8 +184,8 @@ def _default(field: msgspec.structs.FieldInfo) -> object:
 def _from_caller(environ: Mapping[str, str], flags: Mapping[str, object], problems: list[str]) -> Found:
     """The settings in the environment and in the flags; adds unknown flags to the problems."""
     found: Found = {}
-    for key in KEYS:
-        if (name := _variable(key)) in environ:
+    for name, key in VARIABLES.items():
+        if name in environ:
             found[key] = (name, _convert(key, environ[name]))
     for key, value in flags.items():
         if value is None:
@@ -261,7 +251,7 @@ def _convert(key: str, value: object) -> object:
     if kind == list[str]:
         return _health_checks(part for part in text.split(",") if part.strip())
     if kind is bool:
-        return BOOLEANS.get(text.lower(), text)
+        return SWITCH_WORDS.get(text.lower(), text)
     if kind is float:
         return float(text) if SECONDS.fullmatch(text) else text
     if kind is int and text.isascii() and text.isdigit() and len(text) < 16:

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from seamark._base.job_settings import PORT
 from seamark.monitor import slurm
 from seamark.protocol.interfaces import bracketed
 from seamarkd.config.settings import SettingsError
 
-PORT = "SEAMARK_PORT"
 LOWEST_PORT, PORT_TRIPLES = 16_000, 1_327
 """The range from which the head's three ports are chosen, which lies below the ranks' ports.
 
@@ -133,13 +133,11 @@ def find_rendezvous(
 
 
 def _first_port(port: int, run_id: str, environ: Mapping[str, str]) -> int:
-    chosen = environ.get(PORT, "")
-    # Kubernetes sets this variable to tcp://ADDRESS:PORT if a Service is named seamark.
-    if not chosen or "://" in chosen:
-        return LOWEST_PORT + 3 * ((port + zlib.crc32(run_id.encode(errors="replace"))) % PORT_TRIPLES)
-    if not chosen.isdecimal() or not 1_024 <= int(chosen) <= 65_533:
-        raise _wrong(f"{PORT}={chosen}", "write a port from 1024 to 65533")
-    return int(chosen)
+    try:
+        chosen = PORT.read(environ)
+    except ValueError as problem:
+        raise SettingsError([str(problem)]) from None
+    return chosen or LOWEST_PORT + 3 * ((port + zlib.crc32(run_id.encode(errors="replace"))) % PORT_TRIPLES)
 
 
 def _seconds(conf: Mapping[str, str], name: str, default: float) -> float:

@@ -13,12 +13,12 @@ import zmq
 from zmq.utils import z85
 
 from seamark._base import files
+from seamark._base.job_settings import INSECURE, SECRET, SECRET_FILE
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.keys import Key
 from seamarkd.config.settings import SettingsError
 from seamarkd.config.text_files import EncodingError, read_text
 
-SECRET, SECRET_FILE, INSECURE = "SEAMARK_SECRET", "SEAMARK_SECRET_FILE", "SEAMARK_INSECURE"
 SHORTEST, FEWEST_DIFFERENT = 32, 6
 """Minimum length of the secret, and minimum number of distinct characters in it.
 
@@ -43,10 +43,10 @@ def find_secret(environ: Mapping[str, str], *, insecure: bool, shared_home: bool
     Raises:
         SettingsError: there is no secret, or it is unreadable or too short.
     """
-    if SECRET in environ:
-        return _checked(environ[SECRET], SECRET)
-    named = environ.get(SECRET_FILE)
-    if not named and (insecure or environ.get(INSECURE) == "1"):
+    if SECRET.name in environ:
+        return _checked(environ[SECRET.name], SECRET.name)
+    named = SECRET_FILE.read(environ)
+    if not named and (insecure or INSECURE.read_or_default(environ)):
         return PUBLIC_SECRET
     config = environ.get("XDG_CONFIG_HOME") or os.path.join(environ.get("HOME") or os.path.expanduser("~"), ".config")
     path = Path(named) if named else Path(config, "seamark", "secret")

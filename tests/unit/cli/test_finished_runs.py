@@ -80,12 +80,9 @@ def test_only_a_command_whose_last_run_has_finished_is_skipped(tmp_path):
         lambda: finished_run(ARGV, {}, "/saves"),
         lambda: compile_cache_variables(ENV, None, True),
         lambda: compile_cache_variables({}, "/saves", True),
-        lambda: compile_cache_variables(ENV | {"SEAMARK_KEEP_COMPILE_CACHE": "yes"}, "/saves", None),
         lambda: keep_variables({}, True),
-        lambda: keep_variables({"SEAMARK_KEEP_FINISHED": "yes"}, None),
         lambda: output_variables(ENV, None, None, ["out"], [], []),
         lambda: output_variables(ENV, "/saves", None, [], ["a:b"], []),
-        lambda: output_variables(ENV | {"SEAMARK_COPY_OUTPUTS": "no"}, "/saves", None, [], [], []),
     ],
 )
 def test_an_option_that_is_invalid_or_could_have_no_effect_is_refused(call):

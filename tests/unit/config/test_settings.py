@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from seamarkd.config import loading
-from seamarkd.config.loading import load, unknown_variables
+from seamarkd.config.loading import load
 from seamarkd.config.settings import ADDRESSES, Settings, SettingsError
 from support.checkout import ROOT
 
@@ -328,16 +328,6 @@ def test_a_loopback_address_needs_neither_keys_nor_insecure(host: str) -> None:
 def test_variables_that_name_no_setting_are_left_alone() -> None:
     environ = {"SEAMARK_ADDRESS": "x", "SEAMARK_LOG": "/x", "SEAMARK_LOG_LEVLE": "x"}
     assert load(None, environ, {}) == load(None, {}, {})
-
-
-def test_a_misspelt_variable_is_reported_with_the_nearest_setting() -> None:
-    environ = dict.fromkeys(
-        ("SEAMARK_LOG", "SEAMARK_LOG_LEVEL", "SEAMARK_LOG_LEVLE", "seamark_agent_slots", "PATH"), "x"
-    )
-    assert unknown_variables(environ) == [
-        "SEAMARK_LOG_LEVLE: no such setting; did you mean SEAMARK_LOG_LEVEL?",
-        "seamark_agent_slots: no such setting; did you mean SEAMARK_AGENT_SLOTS?",
-    ]
 
 
 def test_directories_are_made_private(tmp_path: Path) -> None:

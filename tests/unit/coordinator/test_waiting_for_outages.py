@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import signal
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from seamark._base.environment import OUTAGE_TIMEOUT, outage_timeout
+from seamark._base.job_settings import OUTAGE_TIMEOUT
 from seamark._objects.outages import unreachable
 from seamark.protocol.messages import (
     AbortJob,
@@ -38,7 +37,7 @@ class Training:
     """A job of two ranks without the wrapper, with what its agent tells the coordinator."""
 
     def __init__(self, timeout: str = "", **changes: Any) -> None:
-        self.bench = Bench(**{"max_restarts": 2, "env": {OUTAGE_TIMEOUT: timeout}} | changes)
+        self.bench = Bench(**{"max_restarts": 2, "env": {OUTAGE_TIMEOUT.name: timeout}} | changes)
         self.bench.run(wrapped=False)
         self.job = self.bench.job
         self.pauses: list[float] = []
@@ -96,17 +95,6 @@ class Training:
 )
 def test_the_pauses_grow_and_end_at_the_deadline(failures: int, now: float, pause: float | None) -> None:
     assert pause_before_try(Outage(0.0, 900.0, failures, 0), now) == pause
-
-
-@pytest.mark.parametrize(("text", "seconds"), [("", 900.0), ("0", 0.0), (" 2.5", 2.5), ("None", math.inf)])
-def test_the_setting(text: str, seconds: float) -> None:
-    assert outage_timeout({OUTAGE_TIMEOUT: text}) == seconds
-
-
-@pytest.mark.parametrize("text", ["-1", "nan", "inf", "15m"])
-def test_an_invalid_setting_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=f"{OUTAGE_TIMEOUT}={text} is not a valid timeout"):
-        outage_timeout({OUTAGE_TIMEOUT: text})
 
 
 def test_a_job_tries_for_15_minutes_and_uses_up_no_limit() -> None:

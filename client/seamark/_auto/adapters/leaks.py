@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from seamark._auto.record.events import Note
 from seamark._auto.run.script_run import KILLS, ScriptRun
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._state.variables.leave_out import left_out
 from seamark._torch.group import gather
 from seamark._worker.connection.notices import some, tell_user

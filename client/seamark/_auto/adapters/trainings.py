@@ -23,8 +23,9 @@ from seamark._auto.run.script_run import RANKS, UNPROTECTED, ScriptRun, current_
 from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
-from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, RESUME_FROM, SAME_RUN, TRAINER_DIR
+from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, RESUME_FROM
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import SAME_RUN, TRAINER_DIR
 from seamark._engine.lifecycle import LoopRecord
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
@@ -268,7 +269,7 @@ class RecordedTraining(TrainerRecord):
         self.is_edited = is_edited or self._is_of_parent
         if state.variables:
             state.variables.keeps_constants = self.is_edited
-        if verdict.is_other_run and not os.environ.get(SAME_RUN):
+        if verdict.is_other_run and not SAME_RUN.read():
             raise RestartAbort(
                 f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
                 f"state is kept. To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start "
@@ -435,7 +436,7 @@ class RecordedTraining(TrainerRecord):
 
 
 def _chosen_directory(is_first: bool) -> str:
-    return os.environ.get(TRAINER_DIR, "") if is_first else ""
+    return TRAINER_DIR.read() if is_first else ""
 
 
 def _name_finished(name: str) -> None:

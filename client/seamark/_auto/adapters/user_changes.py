@@ -15,8 +15,9 @@ from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
 from seamark._auto.record.parent import Parent
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
-from seamark._base.environment import RESUME_STEP, SAME_RUN, SKIP_STEPS
+from seamark._base.environment import RESUME_STEP, SKIP_STEPS
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import SAME_RUN
 from seamark._base.shortening import RUN_WITH, listed
 from seamark._base.step_ranges import parse_step_ranges
 from seamark._state.changes import change_of
@@ -47,7 +48,7 @@ def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> 
         earlier = listed(sorted((each for each in directory.saved_steps(place) if each < step), reverse=True))
         cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)
         cures += f"To delete Seamark's state and let the script load its own checkpoint{RUN_WITH}--from-scratch"
-        if goes_back and not os.environ.get(SAME_RUN):
+        if goes_back and not SAME_RUN.read():
             raise RestartAbort(
                 f"{finding}, but Seamark's state of step {step} would replace what the script loads. Nothing was "
                 f"changed. To resume from step {step}, set {SAME_RUN}=1. {cures}"

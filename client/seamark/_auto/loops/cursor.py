@@ -22,6 +22,7 @@ from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import Overhead
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.pacing import NEVER
 from seamark._state.encoding import from_bytes, to_bytes
@@ -32,7 +33,6 @@ from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import timed
 from seamark._worker.calls.running_calls import why_no_rank
 from seamark._worker.errors.hook_errors import contained
-from seamark._worker.state_settings import Overhead
 
 ITERATOR_CURE = (
     "an iterator's position is saved only from the script's first next(it) on, or if the iterator is created in a "

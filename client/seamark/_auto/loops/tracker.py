@@ -34,6 +34,7 @@ from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY
 from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
@@ -48,7 +49,6 @@ from seamark._worker.activity.steps import STEPS
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.calls.running_calls import current_call, is_in_wrapped_function
 from seamark._worker.errors.hook_errors import contained
-from seamark._worker.state_settings import StateSettings
 from seamark._worker.stops import script_handlers
 
 FAST_ITERATIONS, FAST_SECONDS = 1_000, 0.005
@@ -518,7 +518,7 @@ class Tracker:
         return self._lifecycle
 
     def _new_lifecycle(self) -> Lifecycle:
-        run = TrainingRun(current_call(), FOR_AUTO_RESUME(StateSettings.read().save_every))
+        run = TrainingRun(current_call(), FOR_AUTO_RESUME(SAVE_EVERY.read()))
         self._lifecycle = Lifecycle(run, on_give_up=self._give_up, may_be_uneven=True)
         return self._lifecycle
 
@@ -526,7 +526,7 @@ class Tracker:
         if earlier := self._last_run:
             self._last_run = None
             earlier.postpone_newest_snapshot()
-        cursor.open(lifecycle, StateSettings.read().max_overhead)
+        cursor.open(lifecycle, MAX_OVERHEAD.read())
         found_trainings.note_found(is_trainer=False)
         if lifecycle.pending:
             self._note_plan(cursor.outermost)

@@ -14,7 +14,7 @@ import torch
 
 from seamark._auto.loops.packages import LEFT_ALONE
 from seamark._auto.loops.rewriting import Site
-from seamark._base.environment import OWN_PACKAGES
+from seamark._base.job_settings import OWN_PACKAGES
 from seamark._base.user_code import is_users_file, package_of
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._worker.errors.hook_errors import tell_unprotected

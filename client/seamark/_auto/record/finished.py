@@ -12,7 +12,8 @@ import re
 import time
 from collections.abc import Mapping
 
-from seamark._base.environment import CHECKPOINT_DIR, KEEP_FINISHED, switch_in
+from seamark._base.environment import CHECKPOINT_DIR
+from seamark._base.job_settings import KEEP_FINISHED
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
 
@@ -21,7 +22,7 @@ MARKER = "finished.json"
 
 def is_kept(environ: Mapping[str, str]) -> bool:
     """Whether a run with this environment stays when it has finished."""
-    setting = switch_in(environ, KEEP_FINISHED)
+    setting = KEEP_FINISHED.read(environ)
     return bool(environ.get(CHECKPOINT_DIR)) if setting is None else setting
 
 

@@ -41,17 +41,15 @@ from seamark._base import urls
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
-    COPY_OUTPUTS,
     FROM_SCRATCH,
     LOOPS_DIRECTORY,
     PARENT_PROGRAM,
     PARENT_STEP,
     RESUME_FROM,
     RESUME_STEP,
-    SAME_RUN,
-    switch_in,
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError
 from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
@@ -235,7 +233,7 @@ class ScriptRun:
         return [*self.parent.trainings(run), *(self._from_parent or ())] if self.parent else []
 
     def _restore_outputs_of(self, parent: Parent) -> None:
-        if switch_in(os.environ, COPY_OUTPUTS) is not False:
+        if COPY_OUTPUTS.read() is not False:
             try:
                 with self.record.locked():
                     restored = restore_outputs_of(parent.run, self.record.roots["."])
@@ -270,7 +268,7 @@ class ScriptRun:
         text = (
             f"since this run has stopped, something else has rewritten {some([*map(os.path.relpath, changed)], ', ')}"
         )
-        if is_taken and not os.environ.get(SAME_RUN):
+        if is_taken and not SAME_RUN.read():
             raise RestartAbort(
                 f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
                 f"{SAME_RUN}=1 if that is harmless. To start again, use --from-scratch"

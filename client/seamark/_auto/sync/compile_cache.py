@@ -22,7 +22,7 @@ from seamark._auto.sync import cache_entries, disks
 from seamark._auto.sync.cache_entries import Contents
 from seamark._auto.sync.ledger import CLOCK_TICK
 from seamark._auto.sync.lists import HOST, decoded, digest_of, encoded
-from seamark._base.environment import KEEP_COMPILE_CACHE, switch_in
+from seamark._base.job_settings import KEEP_COMPILE_CACHE
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
 from seamark._objects.store import ObjectStore
@@ -45,7 +45,7 @@ SLOW = 30.0
 def setting(environ: Mapping[str, str]) -> bool | None:
     """Returns whether the user wants the caches to travel, or None if the user has not said."""
     with contextlib.suppress(ValueError):
-        return switch_in(environ, KEEP_COMPILE_CACHE)
+        return KEEP_COMPILE_CACHE.read(environ)
     return False
 
 

@@ -22,17 +22,9 @@ from seamark._auto.sync.arrival import Arrival
 from seamark._auto.sync.ledger import Ledger
 from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.sending import OutputOrder, Sender
-from seamark._base.environment import (
-    AUTO_RESUME,
-    COPY_OUTPUTS,
-    EXCLUDE_OUTPUTS,
-    INCLUDE_OUTPUTS,
-    JOB_FILES,
-    LOOPS_DIRECTORY,
-    listed_in,
-    switch_in,
-)
+from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
 from seamark._torch.compilers import named_caches
 from seamark._worker.connection.notices import some
@@ -74,16 +66,16 @@ class Travel:
         self.ledger = Ledger(launched.job_memory() or HostMemory.private(), number)
         self.ledger.mark(int(record.restarts), time.time(), trains=False)
         self.order = OutputOrder("", working, area, dict(record.roots), record.program, number)
-        self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(_setting())
+        self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(COPY_OUTPUTS.read())
         self.order.environ = {LOOPS_DIRECTORY: os.environ.get(LOOPS_DIRECTORY, "")}
-        self.order.excluded = listed_in(os.environ, EXCLUDE_OUTPUTS)
-        self.order.included = [self._real(path) for path in listed_in(os.environ, INCLUDE_OUTPUTS)]
-        streams = ["/proc/self/fd/1", "/proc/self/fd/2"]
-        self.order.foreign = [*map(self._real, (*listed_in(os.environ, JOB_FILES), *streams))]
+        self.order.excluded = EXCLUDE_OUTPUTS.read()
+        self.order.included = [self._real(path) for path in INCLUDE_OUTPUTS.read()]
+        of_job = [*filter(None, os.environ.get(JOB_FILES, "").split(os.pathsep)), "/proc/self/fd/1", "/proc/self/fd/2"]
+        self.order.foreign = [*map(self._real, of_job)]
         self.order.foreign += OF_THE_SYSTEM * (working == "/")
         if not launched.is_below_launcher():
             self.order.keeper = os.getppid()
-        self._is_wanted = _setting() is not False
+        self._is_wanted = COPY_OUTPUTS.read() is not False
         keeps = self.order.sends_compile_cache = bool(compile_cache.setting(os.environ))
         self.compile_cache = compile_cache.CompileCache(self.ledger.memory, number) if keeps else None
 
@@ -205,7 +197,3 @@ class Travel:
         with contextlib.suppress(ValueError):
             return os.path.realpath(os.path.join(self._record.roots["."], os.path.expanduser(path)))
         return path
-
-
-def _setting() -> bool | None:
-    return switch_in(os.environ, COPY_OUTPUTS)

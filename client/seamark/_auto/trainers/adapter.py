@@ -52,8 +52,8 @@ from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base import urls
-from seamark._base.environment import TRAINER_DIR
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable
 from seamark._engine.lifecycle import Lifecycle, LoopRecord
@@ -73,7 +73,6 @@ from seamark._torch.group import gather, own_rank
 from seamark._worker.calls.running_calls import current_call, why_no_rank
 from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.host import launched
-from seamark._worker.state_settings import StateSettings
 from seamark._worker.stops import script_handlers
 from seamark._worker.user_stops import is_job_interrupted
 
@@ -113,9 +112,8 @@ class TrainerAdapter:
     ) -> None:
         found_trainings.note_found()
         refuse(why_no_rank())
-        settings = StateSettings.read()
-        self._max_overhead = settings.max_overhead
-        self.run = run or TrainingRun(current_call(), FOR_AUTO_RESUME(settings.save_every))
+        self._max_overhead = MAX_OVERHEAD.read()
+        self.run = run or TrainingRun(current_call(), FOR_AUTO_RESUME(SAVE_EVERY.read()))
         self.lifecycle = Lifecycle(self.run, on_give_up=_leave_alone)
         # A later training must not take the state of the first one for its own.
         is_first = output is not None and not _has_ended and launched.set_number() == 1
@@ -132,7 +130,7 @@ class TrainerAdapter:
         )
         self.lifecycle.open(record, "the trainer")
         # With the flag, the run's record leads a later job to the directory.
-        is_lost = is_first and not self._script and not os.environ.get(TRAINER_DIR)
+        is_lost = is_first and not self._script and not TRAINER_DIR.read()
         if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
             tell_user(advice)
         self.run.look_for_snapshot()

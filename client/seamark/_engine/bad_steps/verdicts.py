@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-SETTING = "SEAMARK_BAD_STEPS"
-MODES = ("stop", "skip", "off")
+from seamark._base.job_settings import BAD_STEPS
+
 MOST_SKIPS = 10
 """The maximum number of consecutive skipped steps. Without it, a diverged model would skip all remaining steps."""
 LONG_SEARCH = 64
@@ -120,12 +120,11 @@ class Verdict(NamedTuple):
 def mode_from(given: str | None, environ: Mapping[str, str]) -> str:
     """Returns the bad-step mode from the script's argument, or else from the environment.
 
-    Raises a ValueError if it is not one of `MODES`.
+    Raises a ValueError if it is not stop, skip or off.
     """
-    mode = (environ.get(SETTING, "").strip().lower() or MODES[0]) if given is None else given
-    if mode not in MODES:
-        raise ValueError(f"{SETTING if given is None else 'bad_steps'} must be stop, skip or off, not {mode!r}")
-    return mode
+    if given not in (None, "stop", "skip", "off"):
+        raise ValueError(f"bad_steps must be stop, skip or off, not {given!r}")
+    return given or BAD_STEPS.read(environ)
 
 
 def decide(
@@ -224,7 +223,7 @@ def _after_same_result(history: History, step: int, what: str, *, skips: bool) -
     what += ", also when it was computed again"
     cause = "The cause is in the data or the numerics, and no checkpoint has that state"
     if not skips:
-        return _end(history, f"{what}. {cause}. To skip such steps, set {SETTING}=skip")
+        return _end(history, f"{what}. {cause}. To skip such steps, set {BAD_STEPS}=skip")
     if step in history.skipped:
         return _end(history, f"{what} without the optimizer's update. {cause}")
     if set(range(step - MOST_SKIPS, step)) <= set(history.skipped):

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from seamark._base.environment import LEAVE_OUT
 from seamark._base.free_memory import free_bytes
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._worker.connection.notices import tell_user
 
 LEAST_BYTES = 32 << 20

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._state.variables.baseline import Baseline, Path, shown
 from seamark._state.variables.kinds import SEQUENCE
 from seamark._state.variables.nodes import reachable
@@ -76,7 +75,7 @@ class LeaveOutSetting:
 
 def left_out() -> LeaveOutSetting:
     """Returns what the setting leaves out in this process."""
-    return _parsed(os.environ.get(LEAVE_OUT, ""))
+    return _parsed(LEAVE_OUT.read())
 
 
 _parsed = functools.cache(LeaveOutSetting)

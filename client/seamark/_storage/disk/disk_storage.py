@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from seamark._base import urls
-from seamark._base.environment import SAVE_TIMEOUT
+from seamark._base.job_settings import KEEP_HOURS, SAVE_TIMEOUT
 from seamark._state.layout import Fingerprint, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
@@ -35,7 +35,6 @@ from seamark._torch.group import gather, on_all_ranks, own_rank
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import report_found, report_save, tell_user
 from seamark._worker.host.host_memory import HostMemory
-from seamark._worker.state_settings import StateSettings
 from seamark._worker.stops import fence
 from seamark._worker.stops.preemption import has_sigterm
 from seamark.checkpointing.marks import CheckpointError
@@ -219,7 +218,7 @@ class DiskStorage(Storage):
         def measure() -> None:
             with contextlib.suppress(OSError), writing():
                 needed = self._directory.seconds_for(PROBE_BYTES) * share / PROBE_BYTES
-                if self._rank == 0 and needed > (limit := StateSettings.read().save_timeout):
+                if self._rank == 0 and needed > (limit := SAVE_TIMEOUT.read()):
                     tell_user(
                         f"at its measured speed, {self._directory.path} needs about {needed:.0f} s for the state, but "
                         f"a job that is stopped has {limit:g} s to save: raise {SAVE_TIMEOUT}, or use a faster disk"
@@ -253,7 +252,7 @@ class DiskStorage(Storage):
         """
         if self.outputs:
             self._writer.result()
-            end = time.monotonic() + StateSettings.read().save_timeout / 2
+            end = time.monotonic() + SAVE_TIMEOUT.read() / 2
             with writing():
                 self.outputs.send(step, lambda: has_sigterm() and time.monotonic() > end, hurries=has_sigterm())
 
@@ -377,7 +376,7 @@ class DiskStorage(Storage):
                     self._directory.drop_snapshots(self._complete)
                     if self._rank == 0:
                         self._directory.drop_other_parts(parts, self._complete)
-                    if self._rank == 0 and (hours := StateSettings.read().keep_hours):
+                    if self._rank == 0 and (hours := KEEP_HOURS.read()):
                         self._directory.pin_if_due(self._complete, hours)
                 state = state_of_part() | entries(parts=parts)
                 attempt = metadata(state).get("attempt") or ""

@@ -7,6 +7,7 @@ import functools
 import os
 from pathlib import Path
 
+from seamark._base.job_settings import KEPT_SAVES
 from seamark._objects.archive import CHUNKS, JOBS, Archive
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.saves import Upload
@@ -14,7 +15,6 @@ from seamark._objects.store import ObjectStore
 from seamark._storage.disk import snapshot_files
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing.job_lock import last_job
 
 
@@ -87,9 +87,7 @@ class InStore:
         if not any(_is_of(each, version) and each.part == part for each in archive.published()):
             upload = archive.new_upload("snapshot", version.step, version.attempt, part, version.ranks)
             # Always keep the previous checkpoint: no reader has verified this snapshot's checksums yet.
-            archive.publish(
-                upload, description.encode(), [data[: description.size]], max(StateSettings.read().kept_saves, 2)
-            )
+            archive.publish(upload, description.encode(), [data[: description.size]], max(KEPT_SAVES.read(), 2))
 
     def descriptions(self, version: Version) -> list[Description]:
         return [

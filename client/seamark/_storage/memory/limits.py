@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._base.free_memory import free_bytes
+from seamark._base.job_settings import SNAPSHOT_MEGABYTES
 
-MEMORY_SETTING = "SEAMARK_SNAPSHOT_MEGABYTES"
 MOST_SLOTS = 5
 """The maximum number of staging buffers per rank: one for each kind of kept snapshot, plus one for the next."""
 
@@ -68,7 +67,7 @@ def room_for(needs: Sequence[Need], receivers: Sequence[int]) -> Room:
     def warning(host: str, needed: int, loss: str) -> str:
         return (
             f"the host {host} has too little free memory for snapshots, which need {needed >> 20} MB: {loss}. "
-            f"Snapshots may take half of the free memory, or as much as {MEMORY_SETTING} says"
+            f"Snapshots may take half of the free memory, or as much as {SNAPSHOT_MEGABYTES} says"
         )
 
     slots, host = fitting(2)
@@ -108,11 +107,9 @@ def bytes_on_fullest_host(needs: Sequence[Need], receivers: Sequence[int], slots
 
 def allowed_bytes(used: int) -> int:
     """Returns this host's memory budget for snapshots, given that they already occupy ``used`` bytes."""
-    setting = os.environ.get(MEMORY_SETTING, "").strip()
-    if setting and not setting.isdecimal():
-        raise ValueError(f"{MEMORY_SETTING} must be a whole number of megabytes, not {setting!r}")
+    setting = SNAPSHOT_MEGABYTES.read()
     # The other half is for the script, whose loaders, evaluations and own checkpoints need more as it goes on.
-    return min(int(setting) << 20, used + free_bytes()) if setting else (used + free_bytes()) // 2
+    return (used + free_bytes()) // 2 if setting is None else min(setting << 20, used + free_bytes())
 
 
 def is_memory_short(used: int) -> bool:

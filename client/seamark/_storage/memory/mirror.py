@@ -10,12 +10,13 @@ from typing import Any
 import msgspec
 import torch
 
+from seamark._base.job_settings import MIRROR_EVERY, MIRROR_INTERFACE
 from seamark._storage.memory.description import decode
 from seamark._storage.memory.limits import MOST_SLOTS
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.group import group_for, on_all_ranks
-from seamark._worker.state_settings import StateSettings
+from seamark.protocol.interfaces import interface_addresses
 
 SNAPSHOT, ANSWER = range(2)
 """The tags of the messages. Two ranks may send their snapshots to each other."""
@@ -42,11 +43,11 @@ class Mirror:
     """
 
     def __init__(self, interval: Callable[[float], float], *, has_other_hosts: bool) -> None:
-        settings = StateSettings.read()
-        self.is_on = has_other_hosts and on_all_ranks(settings.mirror_every != math.inf)
+        interface = chosen_interface()
+        self.is_on = has_other_hosts and on_all_ranks(MIRROR_EVERY.read() != math.inf)
         self.is_urgent = False
-        self._group: Any = group_for(self, settings.mirror_interface) if self.is_on else None
-        self._every, self._interval, self._rests_until = settings.mirror_every, interval, 0.0
+        self._group: Any = group_for(self, interface) if self.is_on else None
+        self._every, self._interval, self._rests_until = MIRROR_EVERY.read(), interval, 0.0
 
     @property
     def is_resting(self) -> bool:
@@ -147,3 +148,15 @@ def _number(value: int) -> torch.Tensor:
 def _receive(group: Any, into: torch.Tensor, sender: int, tag: int = SNAPSHOT) -> torch.Tensor:
     group.recv([into], sender, tag).wait()
     return into
+
+
+def chosen_interface() -> str:
+    """Returns the network interface that the user has named, if any. Raises a ValueError if this host lacks it."""
+    chosen = MIRROR_INTERFACE.read()
+    names = sorted(name for name, addresses in interface_addresses().items() if addresses) if chosen else []
+    if chosen and chosen not in names:
+        raise ValueError(
+            f"{MIRROR_INTERFACE}={chosen} is not a network interface with an address on this host: set it to one of "
+            + ", ".join(names)
+        )
+    return chosen

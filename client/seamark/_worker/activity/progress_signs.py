@@ -7,13 +7,12 @@ whether restarts still help (``seamarkd.coordinator.model.restart_limits``).
 from __future__ import annotations
 
 import functools
-import os
 import sys
 import zlib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from seamark._base.environment import TIME_STEPS
+from seamark._base.job_settings import TIME_STEPS
 from seamark._torch import gpu
 from seamark._worker.activity.progress import ProgressPage
 
@@ -46,7 +45,7 @@ class ProgressSigns:
         from seamark._worker.activity.compute_time import ComputeTimer
         from seamark._worker.activity.updates import UPDATES
 
-        if os.environ.get(TIME_STEPS) != "0":
+        if TIME_STEPS.read():
             self._timer = ComputeTimer(self._page)
             UPDATES.listen(self._timer.before_update, in_compiled_code=False)
         UPDATES.listen(self._page.count_update, in_compiled_code=False)

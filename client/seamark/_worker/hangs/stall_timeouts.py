@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from seamark._base.environment import DEADLOCK_TIMEOUT, IDLE_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT, timeout_setting
+from seamark._base.job_settings import DEADLOCK_TIMEOUT, IDLE_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._worker.activity.progress import Timeouts
 from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP
 
@@ -34,12 +34,12 @@ class StallSettings(NamedTuple):
         """Reads the settings. ``SEAMARK_IDLE_TIMEOUT`` stands in for the first two, and its ``none`` for all three.
 
         Raises:
-            ValueError: a variable is neither a number above 0 nor ``none``.
+            ValueError: a variable is invalid.
         """
-        idle = timeout_setting(environ, IDLE_TIMEOUT)
-        deadlock, wait, step = (
-            timeout_setting(environ, name) for name in (DEADLOCK_TIMEOUT, WAIT_TIMEOUT, STEP_TIMEOUT)
-        )
+        idle = IDLE_TIMEOUT.read(environ)
+        deadlock = DEADLOCK_TIMEOUT.read(environ)
+        wait = WAIT_TIMEOUT.read(environ)
+        step = STEP_TIMEOUT.read(environ)
         return cls(idle if deadlock is None else deadlock, idle if wait is None else wait, 0.0 if idle == 0 else step)
 
 

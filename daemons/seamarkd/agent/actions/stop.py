@@ -8,7 +8,8 @@ import logging
 import signal
 import time
 
-from seamark._base.environment import SAVE_PERIODS, save_timeout
+from seamark._base.environment import SAVE_PERIODS
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark.protocol.legacy import worker_report
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -187,7 +188,7 @@ class Stopper:
         await running.recovered.wait()
         connecting = running.keeper
         known = self._core.node.jobs.get(job)
-        seconds = save_timeout(known.spec.env) if final and known else 0.0
+        seconds = SAVE_TIMEOUT.read_or_default(known.spec.env) if final and known else 0.0
         if final and self.must_save(job, running):
             # A keeper that replaces a killed one may still be starting.
             await asyncio.wait([connecting], timeout=seconds + STOP_MARGIN)

@@ -11,13 +11,12 @@ Outside the restart wrapper a restart is expensive. There the agent only describ
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from seamark._base import environment
+from seamark._base import job_settings
 from seamark._worker.activity.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
 from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
 from seamark.runtime_config import RuntimeConfig
@@ -375,9 +374,9 @@ def stopped_timeout(spec: JobSpec, *, replaces_one_rank: bool) -> float:
     ``replaces_one_rank`` says whether the job survives a kill without a restart of all workers, as with the wrapper,
     replica groups or shards. Otherwise a stopped rank is treated like any other rank that waits.
     """
-    with contextlib.suppress(ValueError):
-        if (seconds := environment.timeout_setting(spec.env, environment.STOPPED_TIMEOUT)) is not None:
-            return seconds
+    seconds = job_settings.STOPPED_TIMEOUT.read_or_default(spec.env)
+    if seconds is not None:
+        return seconds
     return STOPPED_TIMEOUT if replaces_one_rank else 0.0
 
 

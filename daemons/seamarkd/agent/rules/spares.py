@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from seamark._base.environment import save_timeout
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark.protocol.messages import JobSpec, KeepWarm, StopWorkers, WarmOrder, WarmReport, WarmState
 from seamarkd.agent.rules.effects import Effect, Remember, TellImports, ToCoordinator, WarmUp
 from seamarkd.agent.rules.state import Job, Node
@@ -128,7 +128,7 @@ class Spares:
         self._gone_at = now + grace
         if self._node.staying:
             self._node.grace = grace
-        times = [save_timeout(job.spec.env) for job in self._node.jobs.values() if job.workers]
+        times = [SAVE_TIMEOUT.read_or_default(job.spec.env) for job in self._node.jobs.values() if job.workers]
         stay = 0.0 if at_once else time_to_stay(grace, max([PREEMPTION_GRACE, *times]))
         return self._drain(now, reason, grace, stay)
 

@@ -6,18 +6,15 @@ be lost, although the hosts have had nothing else to do.
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from msgspec import Struct
 
-from seamark._base.environment import SAVE_WHILE_WAITING, timeout_setting
+from seamark._base.job_settings import SAVE_WHILE_WAITING
 from seamarkd.agent.rules.effects import Effect, SaveWhileWaiting
 from seamarkd.agent.rules.state import Node
 
-DELAY = 5.0
-"""The default seconds of a wait before the save. Most short silences end by themselves."""
 OVER_AFTER = 3.0
 """Seconds without news of a wait after which it is over. The wait for a replacement follows that for a silent host."""
 MASTER_SILENT = 2.0
@@ -55,7 +52,7 @@ class Waiting:
             if (job := self._node.jobs.get(name)) is not None and not job.ended and not job.warm:
                 wait = self._waits.setdefault(name, JobWait(now, now))
                 wait.confirmed_at = now
-                if not wait.saves and now - wait.since >= delay_in(job.spec.env):
+                if not wait.saves and now - wait.since >= SAVE_WHILE_WAITING.read_or_default(job.spec.env):
                     wait.saves = True
                     effects.append(SaveWhileWaiting(name, waits=True))
         for name in [name for name, wait in self._waits.items() if now - wait.confirmed_at > OVER_AFTER]:
@@ -64,12 +61,3 @@ class Waiting:
             if self._waits.pop(name).saves and job is not None and job.workers and job.stopping is None:
                 effects.append(SaveWhileWaiting(name, waits=False))
         return effects
-
-
-def delay_in(environ: Mapping[str, str]) -> float:
-    """Returns the seconds that a job with this environment waits before it saves; infinite for never."""
-    # The command of an earlier release does not check the setting.
-    with contextlib.suppress(ValueError):
-        if (seconds := timeout_setting(environ, SAVE_WHILE_WAITING)) is not None:
-            return seconds or math.inf
-    return DELAY

@@ -11,12 +11,13 @@ import click
 from rich.console import Console
 from rich.text import Text
 
+from seamark._base.unknown_variables import unknown_variables
 from seamarkd.cli.checks import host, network
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import suite_access
-from seamarkd.cli.options import config_option
-from seamarkd.config.loading import config_files, load, unknown_variables
+from seamarkd.cli.options import UserPath, config_option
+from seamarkd.config.loading import VARIABLES, config_files, load
 from seamarkd.config.settings import SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.config.slots import find_gpus
@@ -31,7 +32,7 @@ COLOURS: dict[Level, str] = {"ok": "green", "warning": "yellow", "problem": "red
 @click.option(
     "--hostfile",
     "hostfiles",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     multiple=True,
     help="Also check a HOSTFILE of scripts/cluster-up.sh. Its hosts are not contacted.",
 )
@@ -61,7 +62,10 @@ def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
     user = user_name(owner_of(settings.coordinator.address) if settings.guest else os.geteuid())
     gpus = find_gpus(os.environ)
     checks = [
-        *(Check("warning", problem, "correct the name, or unset it") for problem in unknown_variables(os.environ)),
+        *(
+            Check("warning", problem, "correct the name, or unset it")
+            for problem in unknown_variables(os.environ, VARIABLES)
+        ),
         *(check for path in hostfiles for check in network.hostfile(path)),
         *network.addresses(settings),
         *database(settings),

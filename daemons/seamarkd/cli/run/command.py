@@ -22,7 +22,6 @@ from seamark._base.environment import (
     COMMAND,
     DRILL,
     FROM_SCRATCH,
-    JOB_SECRET,
     LEAVE_SLOW_HOSTS,
     REQUIRE_RESUME,
     SEPARATE_STDERR,
@@ -30,6 +29,7 @@ from seamark._base.environment import (
     VERIFY_SEED,
     DrillStage,
 )
+from seamark._base.job_settings import JOB_SECRET, SECRET
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.options import config_option
@@ -58,7 +58,7 @@ from seamarkd.config.directories import MAX_JOB_NAME, even_if_full, job_director
 from seamarkd.config.loading import host_watch_settings, load
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import Settings
-from seamarkd.config.shared_secret import SECRET, find_secret
+from seamarkd.config.shared_secret import find_secret
 from seamarkd.remote.client import DaemonClient, first_request
 
 if TYPE_CHECKING:
@@ -243,7 +243,7 @@ def run(
     shown = given.shown_ranks(workers)
     separate = not quiet and (shown.streams_differ or not streams_are_joined())
     variables = worker_environment(os.environ, env, role=given.role, virtual_local_rank=given.virtual_local_rank)
-    variables.setdefault(JOB_SECRET, secrets.token_hex(32))
+    variables.setdefault(JOB_SECRET.name, secrets.token_hex(32))
     if is_command:
         variables[COMMAND] = "1"
     if require_resume:
@@ -390,7 +390,7 @@ def _job_cluster(given: RendezvousOptions, port: int | None, max_nodes: int, set
         return None
     secret = find_secret(os.environ, insecure=settings.security.insecure, shared_home=rendezvous.under_srun)
     # Scripts and experiment trackers often record their environment.
-    os.environ.pop(SECRET, None)
+    os.environ.pop(SECRET.name, None)
     # Imported only here: it imports all daemons, which takes time.
     from seamarkd.cli.run.job_cluster import JobCluster
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
-from seamark._base.environment import TRAINER_DIR, save_timeout
+from seamark._base.job_settings import SAVE_TIMEOUT, TRAINER_DIR
 from seamark._base.shortening import RUN_WITH, listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._objects import outages
@@ -178,7 +178,10 @@ class Follower:
         """
         self._script_words = len(spec.argv) - (spec.argv[0] == PROGRAM)
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
-        self._signals.save_timeout, self._signals.interrupts = save_timeout(spec.env), ctrl_c_interrupts(spec.env)
+        self._signals.save_timeout, self._signals.interrupts = (
+            SAVE_TIMEOUT.read_or_default(spec.env),
+            ctrl_c_interrupts(spec.env),
+        )
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         try:
             return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")

@@ -13,7 +13,8 @@ from typing import cast
 
 from msgspec import Struct
 
-from seamark._base.environment import save_timeout
+from seamark._base import job_settings
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob, UserSignal
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
@@ -33,9 +34,6 @@ MAX_IGNORED = 3
 """The number of unanswered signal requests, while other replies arrive, after which an agent is assumed too old."""
 SIGTERM = "seamark run received SIGTERM"
 CTRL_C = "Ctrl-C"
-CTRL_C_SETTING = "SEAMARK_CTRL_C"
-INTERRUPT, TERMINATE = "interrupt", "terminate"
-"""The values of that setting. With the second, Ctrl-C sends SIGTERM, as up to release 0.5.0."""
 
 Request = Callable[[int], Message]
 """A function that builds a request message from a request number."""
@@ -43,9 +41,7 @@ Request = Callable[[int], Message]
 
 def ctrl_c_interrupts(environ: Mapping[str, str]) -> bool:
     """Returns whether Ctrl-C sends SIGINT to the ranks. Raises a ValueError if the setting is invalid."""
-    if (value := environ.get(CTRL_C_SETTING, "").strip() or INTERRUPT) not in (INTERRUPT, TERMINATE):
-        raise ValueError(f"{CTRL_C_SETTING}={value} is not valid: set it to {INTERRUPT} or {TERMINATE}")
-    return value == INTERRUPT
+    return job_settings.CTRL_C.read(environ) == "interrupt"
 
 
 class PendingSignal(Struct):
@@ -83,7 +79,7 @@ class JobSignals:
         """The values of ``_kill`` and ``_no_save`` in the last request."""
         self.interrupts = True
         """Whether Ctrl-C sends SIGINT. Otherwise it sends SIGTERM, and another one only skips the checkpoint."""
-        self.save_timeout = save_timeout(os.environ)
+        self.save_timeout = SAVE_TIMEOUT.read_or_default(os.environ)
         """The save timeout in seconds, for display only. The coordinator reads it from the job's environment."""
         self.is_saving = False
         """Whether the job is waiting for its emergency checkpoint, in which case a single Ctrl-C skips the wait."""

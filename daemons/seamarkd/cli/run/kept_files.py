@@ -11,19 +11,9 @@ import click
 
 from seamark._auto.record import directory, finished, names
 from seamark._base import urls
-from seamark._base.environment import (
-    AUTO_RESUME,
-    CHECKPOINT_DIR,
-    COMMAND,
-    COPY_OUTPUTS,
-    EXCLUDE_OUTPUTS,
-    INCLUDE_OUTPUTS,
-    JOB_FILES,
-    KEEP_COMPILE_CACHE,
-    KEEP_FINISHED,
-    listed_in,
-    switch_in,
-)
+from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, COMMAND, JOB_FILES
+from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS, KEEP_COMPILE_CACHE, KEEP_FINISHED
+from seamark._base.setting_types import JobSetting
 from seamark._objects import credentials, outages
 from seamarkd.cli import job_history
 from seamarkd.exit_codes import ABORTED, UNREACHABLE
@@ -41,7 +31,7 @@ def output_variables(
     """Returns the variables that tell the workers which outputs travel. ``own_files`` are Seamark's directories.
 
     Raises:
-        click.UsageError: an option or a variable is invalid, or could have no effect.
+        click.UsageError: an option is invalid, or could have no effect.
     """
     if AUTO_RESUME not in env or not (checkpoint_dir or env.get(CHECKPOINT_DIR)):
         if copies or included or excluded:
@@ -49,27 +39,27 @@ def output_variables(
                 "outputs are copied only with --auto-resume and --checkpoint-dir: add what is missing"
             )
         return {}
-    variables = {JOB_FILES: os.pathsep.join(map(os.path.abspath, own_files))} | _switch(env, COPY_OUTPUTS, copies)
-    for name, given in ((INCLUDE_OUTPUTS, included), (EXCLUDE_OUTPUTS, excluded)):
+    variables = {JOB_FILES: os.pathsep.join(map(os.path.abspath, own_files))} | _switch(COPY_OUTPUTS, copies)
+    for setting, given in ((INCLUDE_OUTPUTS, included), (EXCLUDE_OUTPUTS, excluded)):
         if wrong := [text for text in given if not text or os.pathsep in text]:
             raise click.UsageError(f"'{wrong[0]}' can't name outputs: write a path or a pattern without a colon")
         if given:
-            variables[name] = os.pathsep.join([*listed_in(env, name), *given])
+            variables[setting.name] = os.pathsep.join([*setting.read(env), *given])
     return variables
 
 
 def compile_cache_variables(env: Mapping[str, str], checkpoint_dir: str | None, keeps: bool | None) -> dict[str, str]:
-    """Returns the variable for ``--keep-compile-cache``. Raises click.UsageError if it is invalid or has no effect."""
+    """Returns the variable for ``--keep-compile-cache``. Raises click.UsageError if it has no effect."""
     if keeps and (AUTO_RESUME not in env or not (checkpoint_dir or env.get(CHECKPOINT_DIR))):
         raise click.UsageError("--keep-compile-cache needs --auto-resume and --checkpoint-dir: add what is missing")
-    return _switch(env, KEEP_COMPILE_CACHE, keeps)
+    return _switch(KEEP_COMPILE_CACHE, keeps)
 
 
 def keep_variables(env: Mapping[str, str], keeps: bool | None) -> dict[str, str]:
-    """Returns the variable for ``--keep-finished``. Raises click.UsageError if that is invalid or has no effect."""
+    """Returns the variable for ``--keep-finished``. Raises click.UsageError if it has no effect."""
     if keeps and AUTO_RESUME not in env:
         raise click.UsageError("--keep-finished concerns the state of --auto-resume: add that option")
-    return _switch(env, KEEP_FINISHED, keeps)
+    return _switch(KEEP_FINISHED, keeps)
 
 
 def finished_run(argv: Sequence[str], env: Mapping[str, str], checkpoint_dir: str | None) -> str:
@@ -115,11 +105,5 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
         os.environ.update(before)
 
 
-def _switch(env: Mapping[str, str], name: str, option: bool | None) -> dict[str, str]:
-    if option is not None:
-        return {name: str(int(option))}
-    try:
-        switch_in(env, name)
-    except ValueError as problem:
-        raise click.UsageError(str(problem)) from None
-    return {}
+def _switch(setting: JobSetting[bool | None], option: bool | None) -> dict[str, str]:
+    return {} if option is None else {setting.name: str(int(option))}

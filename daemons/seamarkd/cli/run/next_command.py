@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.passwords import without_passwords
 
 LONGEST_COMMAND = 1_000

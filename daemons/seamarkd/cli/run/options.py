@@ -13,7 +13,7 @@ import click
 
 from seamark.protocol.messages import CpuBinding, GpuBinding, Policy
 from seamarkd.agent.keeper.imports.preload import PRELOAD
-from seamarkd.cli.options import LocalPath, PathOrBucket
+from seamarkd.cli.options import LocalPath, PathOrBucket, UserPath
 from seamarkd.cli.run.torchrun_options import (
     pet,
 )
@@ -278,7 +278,7 @@ _OPTIONS = (
     ),
     click.option(
         "--runtime-config",
-        type=click.Path(path_type=Path, dir_okay=False),
+        type=UserPath(path_type=Path, dir_okay=False),
         help="A TOML or JSON file with fields of seamark.RuntimeConfig, for instance how often shards are retried.",
     ),
     click.option(

@@ -22,29 +22,25 @@ from seamark._base.environment import (
     COMMAND,
     DRILL,
     FROM_SCRATCH,
-    HOST_TIMEOUT,
-    MIRROR_INTERFACE,
     PARENT_STEP,
     REQUIRE_RESUME,
     RESUME_FROM,
     RESUME_STEP,
-    SAVE_WHILE_WAITING,
     SEPARATE_STDERR,
     SKIP_STEPS,
     STOP_IF_DIFFERENT,
-    STOPPED_TIMEOUT,
-    TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
     WORKER,
-    outage_timeout,
-    timeout_setting,
 )
+from seamark._base.job_settings import (
+    TRAINER_DIR,
+    checked_settings,
+)
+from seamark._base.unknown_variables import unknown_variables
 from seamark._objects.credentials import FIRST_ACCESS
 from seamark._objects.locations import problem_with
-from seamark._worker.hangs.stall_timeouts import StallSettings
-from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
-from seamarkd.cli.run.job_signals import ctrl_c_interrupts
+from seamarkd.config.loading import VARIABLES
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
 
@@ -156,7 +152,7 @@ def intel_gpus(python: str) -> int:
 def worker_environment(
     environ: Mapping[str, str], assignments: Sequence[str], *, role: str, virtual_local_rank: bool
 ) -> dict[str, str]:
-    """Returns the environment variables for a job's workers.
+    """Returns the environment variables for a job's workers, and warns of unknown ``SEAMARK_`` variables.
 
     Args:
         environ: the command's own environment.
@@ -177,20 +173,17 @@ def worker_environment(
             what = "name" if equals else "="
             raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
         env[name] = value
-    for name in (CHECKPOINT_DIR, TRAINER_DIR):
-        if reason := problem_with(env.get(name, "")):
-            raise click.UsageError(f"{name}: {reason}")
+    for warning in unknown_variables(env, VARIABLES):
+        click.echo(f"warning: {warning}", err=True)
     try:
-        timeout_setting(env, HOST_TIMEOUT)
-        timeout_setting(env, STOPPED_TIMEOUT)
-        timeout_setting(env, SAVE_WHILE_WAITING)
-        StallSettings.read(env)
-        # The job's hosts may have other network interfaces than this one.
-        StateSettings.read(env | {MIRROR_INTERFACE: ""})
-        outage_timeout(env)
-        ctrl_c_interrupts(env)
+        env |= checked_settings(env)
     except ValueError as problem:
         raise click.UsageError(str(problem)) from None
+    if CHECKPOINT_DIR in env:
+        env[CHECKPOINT_DIR] = os.path.expanduser(env[CHECKPOINT_DIR])
+    for name in (CHECKPOINT_DIR, TRAINER_DIR.name):
+        if reason := problem_with(env.get(name, "")):
+            raise click.UsageError(f"{name}: {reason}")
     # Rank 0 creates the TCPStore at MASTER_PORT, so override any setting from an outer launcher.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
     for name in (*OF_OPTIONS, COMMAND, WORKER, CHOSEN_THREADS, FIRST_ACCESS):

@@ -14,7 +14,7 @@ from seamark._base.shortening import listed
 from seamark.protocol.messages import Incident
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
-from seamarkd.cli.options import config_option, copies_option, jobs_option
+from seamarkd.cli.options import UserPath, config_option, copies_option, jobs_option
 from seamarkd.cli.records import latest_in
 from seamarkd.cli.show.history import History, Target, history_of
 from seamarkd.cli.show.perfetto import write_trace
@@ -58,7 +58,7 @@ class TargetParam(click.ParamType[Target]):
     "--perfetto",
     "trace",
     metavar="FILE",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=UserPath(path_type=Path, dir_okay=False),
     help="Write the incidents to this file, for ui.perfetto.dev.",
 )
 @jobs_option

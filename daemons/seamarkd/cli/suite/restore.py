@@ -9,7 +9,7 @@ import click
 
 from seamark._base.shortening import listed
 from seamark.protocol.interfaces import each_address
-from seamarkd.cli.options import config_option
+from seamarkd.cli.options import UserPath, config_option
 from seamarkd.cli.suite.programs import locked_run_directory, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
 from seamarkd.config.settings import USUAL_ROLES, Settings
@@ -23,7 +23,7 @@ from seamarkd.runtime.postgres import psycopg_or_advice
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=UserPath(path_type=Path))
 @config_option
 def restore(file: Path, config: Path | None) -> int:
     """Makes this host the head of a cluster whose head is lost.

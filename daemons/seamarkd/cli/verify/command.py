@@ -17,6 +17,7 @@ from seamark._base.shortening import listed
 from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_kills, tolerance_of
 from seamark.verifying.guard import has_landlock
 from seamark.verifying.records import ProbePlan
+from seamarkd.cli.options import UserPath
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks
 from seamarkd.cli.run.torchrun_options import given_options
@@ -33,7 +34,7 @@ REPLACED = (
     "excluded_outputs", "keep_compile_cache", "keep_finished", "skip_if_finished", "resume_from",
 )  # fmt: skip
 """Parameters of ``seamark run`` that are not passed on. Others are overridden by the options of each run."""
-PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path(exists=True)}
+PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": UserPath(exists=True)}
 
 
 class WithOptionsOfRun(click.Command):

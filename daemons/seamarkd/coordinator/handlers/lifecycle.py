@@ -15,7 +15,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from seamark._base.environment import COMMAND, save_timeout
+from seamark._base.environment import COMMAND
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
@@ -601,7 +602,7 @@ def _grace(job: Job) -> float:
         # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
         return 0.0
     saves = job.outcome == "PENDING" if job.state == "STOPPING" else job.new_keepers
-    return save_timeout(job.spec.env) if saves else STOP_GRACE
+    return SAVE_TIMEOUT.read_or_default(job.spec.env) if saves else STOP_GRACE
 
 
 LAST_COPY_TIMEOUT = 20.0

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._objects.outages import UNREACHABLE
 from seamark.protocol.messages import (
     IN_MEMORY,
@@ -344,7 +344,7 @@ def _take_error(job: Job, message: SharedState) -> bool:
     # These restart in other ways, and have limits of their own.
     has_own_limits = job.wrapped or job.spec.independent or job.shards is not None
     if _is_running(job, message) and not has_own_limits and not is_in_drill(job):
-        job.restore_errors = job.restore_errors.after(report, job.generation, job.spec.env.get(LEAVE_OUT, ""))
+        job.restore_errors = job.restore_errors.after(report, job.generation, LEAVE_OUT.read(job.spec.env))
     return True
 
 

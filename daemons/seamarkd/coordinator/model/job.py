@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Literal
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark._base.environment import AUTO_RESUME, COMMAND, DEFAULT_OUTAGE_TIMEOUT, outage_timeout
+from seamark._base.environment import AUTO_RESUME, COMMAND
+from seamark._base.job_settings import OUTAGE_TIMEOUT
 from seamark.protocol.messages import (
     DatasetStatus,
     Failure,
@@ -555,9 +555,7 @@ def outage_timeout_of(job: Job) -> float:
     has_own_limits = job.wrapped or job.was_wrapped or job.spec.independent or job.shards is not None
     if has_own_limits or (job.commits_steps and not job.tracked) or not job.spec.max_restarts:
         return 0.0
-    with suppress(ValueError):
-        return outage_timeout(job.spec.env)
-    return DEFAULT_OUTAGE_TIMEOUT
+    return OUTAGE_TIMEOUT.read_or_default(job.spec.env)
 
 
 def has_trained(job: Job) -> bool:

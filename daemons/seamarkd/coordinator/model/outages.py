@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from seamark._base.environment import OUTAGE_TIMEOUT
+from seamark._base.job_settings import OUTAGE_TIMEOUT
 from seamark.failures.backoff import SHORT_LIFE
 from seamark.protocol.messages import WorkerExited
 from seamarkd.common.hardware_signs import is_unplaced

@@ -14,7 +14,7 @@ import shlex
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import Cause, ErrorReport
 from seamarkd.common.last_lines import GOES_ON

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from seamark._base.environment import WARM_NODES
+from seamark._base.job_settings import WARM_NODES
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
 from seamarkd.common.counts import counted
@@ -25,8 +25,7 @@ def wanted(spec: JobSpec, leaving: int = 0) -> int:
 
     Setting the job's environment variable to 0, or to a word such as ``none``, disables warm spares.
     """
-    text = spec.env.get(WARM_NODES, "").strip()
-    asked = int(text[:9]) if text.isdecimal() else 0 if text else 1
+    asked = WARM_NODES.read_or_default(spec.env)
     # A fork server that imports nothing starts at once.
     return min(max(asked, leaving), MOST_NODES) if asked and spec.preload else 0
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from seamark._base.environment import DEADLOCK_TIMEOUT, HOST_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
+from seamark._base.job_settings import DEADLOCK_TIMEOUT, HOST_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._base.shortening import listed
 from seamark.protocol.messages import (
     COMPUTES,
@@ -96,17 +96,17 @@ def judge(
         return Deadline(setting, max(timeout or math.inf, granted.get(setting, 0.0)), elapsed)
 
     def of_step(rank: Stall) -> Deadline:
-        return deadline(STEP_TIMEOUT, 0.0 if rank.is_first_step else rank.step_timeout, rank.seconds)
+        return deadline(STEP_TIMEOUT.name, 0.0 if rank.is_first_step else rank.step_timeout, rank.seconds)
 
     def of_rank(rank: Stall) -> Deadline:
         step = of_step(rank)
-        wait = deadline(WAIT_TIMEOUT, rank.wait_timeout, rank.idle)
+        wait = deadline(WAIT_TIMEOUT.name, rank.wait_timeout, rank.idle)
         return step if rank.activity == COMPUTES or step.left < wait.left else wait
 
     if silent_hosts:
         names, seconds = sorted(silent_hosts), max(silent_hosts.values())
         text = f"node {names[0]} is silent" if len(names) == 1 else f"nodes {listed(names)} are silent"
-        return _judgement(SILENT_HOST, text, seconds, deadline(HOST_TIMEOUT, host_timeout, seconds), 0.0)
+        return _judgement(SILENT_HOST, text, seconds, deadline(HOST_TIMEOUT.name, host_timeout, seconds), 0.0)
     activities = {rank.activity for rank in ranks}
     if not activities & _VERBS.keys() or (WORKS in activities and not activities & {STOPPED, IN_DEBUGGER}):
         return None
@@ -117,7 +117,7 @@ def judge(
         last = Deadline("", math.inf, seconds)
     elif kind == IN_COLLECTIVE:
         # The step timeout also ends a deadlock, in case the user has made it the shorter one.
-        deadlocks = [deadline(DEADLOCK_TIMEOUT, rank.deadlock_timeout, rank.idle) for rank in ranks]
+        deadlocks = [deadline(DEADLOCK_TIMEOUT.name, rank.deadlock_timeout, rank.idle) for rank in ranks]
         last = min(max(deadlocks, key=_left), max(map(of_step, ranks), key=_left), key=_left)
     else:
         last = max(map(of_rank, ranks), key=_left)

@@ -148,5 +148,5 @@ def test_the_vote_shows_whether_replicas_are_equal(digests, is_even):
 def test_the_argument_wins_over_the_variable_and_a_wrong_word_is_named():
     assert [mode_from(None, {}), mode_from(None, {"SEAMARK_BAD_STEPS": "Skip"})] == ["stop", "skip"]
     assert mode_from("off", {"SEAMARK_BAD_STEPS": "skip"}) == "off"
-    with pytest.raises(ValueError, match="SEAMARK_BAD_STEPS must be stop, skip or off, not 'no'"):
+    with pytest.raises(ValueError, match="SEAMARK_BAD_STEPS=no is not valid: set it to stop, skip or off"):
         mode_from(None, {"SEAMARK_BAD_STEPS": "no"})

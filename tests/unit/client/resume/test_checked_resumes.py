@@ -11,8 +11,9 @@ import pytest
 import torch
 
 import seamark
-from seamark._base.environment import PROBE_AT_SIGTERM, STOP_IF_DIFFERENT
+from seamark._base.environment import STOP_IF_DIFFERENT
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import PROBE_AT_SIGTERM
 from seamark._engine import pacing
 from seamark._engine.resume_check import check
 from seamark._storage import traces
@@ -114,7 +115,7 @@ def test_the_probe_after_sigterm_changes_no_weight(verdicts, tmp_path):
 
 
 def test_without_the_probe_nothing_is_compared_after_sigterm(verdicts, tmp_path, monkeypatch):
-    monkeypatch.setenv(PROBE_AT_SIGTERM, "0")
+    monkeypatch.setenv(PROBE_AT_SIGTERM.name, "0")
     preempt(tmp_path)
     train(tmp_path)
     assert [verdict.text for verdict in verdicts()] == ["not checked, because no recorded step is repeated"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import hashlib
-import math
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -26,7 +25,6 @@ from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots
 from seamark._worker.host.host_memory import HostMemory
-from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing import files, streams
 from support.one_rank import Call
 
@@ -39,22 +37,12 @@ def _small_pieces(monkeypatch):
     monkeypatch.setattr(mirror, "PIECE_BYTES", 4096)
 
 
-@pytest.mark.parametrize(
-    ("name", "good", "bad"),
-    [
-        ("max_overhead", {"": "auto", "Auto": "auto", "None": None, "0.1": 0.1}, ["0", "2", "2%"]),
-        ("save_every", {" ": None, "0": 0, "never": math.inf}, ["-1", "nan", "5m"]),
-        ("kept_saves", {"": 3, "1": 1}, ["0", "1.5", "all"]),
-        ("mirror_every", {"": None, "2.5": 2.5, "never": math.inf}, ["off"]),
-        ("mirror_interface", {"": "", "lo": "lo"}, ["missing0"]),
-    ],
-)
-def test_the_values_of_a_variable(name, good, bad):
-    variable = f"SEAMARK_{name.upper()}"
-    assert {text: getattr(StateSettings.read({variable: text}), name) for text in good} == good
-    for text in bad:
-        with pytest.raises(ValueError, match=f"{variable}={text} is not? .*: set it to"):
-            StateSettings.read({variable: text})
+def test_an_interface_that_the_host_lacks_is_refused(monkeypatch):
+    monkeypatch.setenv("SEAMARK_MIRROR_INTERFACE", "lo")
+    assert mirror.chosen_interface() == "lo"
+    monkeypatch.setenv("SEAMARK_MIRROR_INTERFACE", "missing0")
+    with pytest.raises(ValueError, match="SEAMARK_MIRROR_INTERFACE=missing0 is not .*: set it to one of .*lo"):
+        mirror.chosen_interface()
 
 
 @pytest.mark.parametrize(("options", "count"), [({}, 4), ({"save_every": 300}, 1)])

@@ -10,7 +10,7 @@ import torch
 from seamark._base.free_memory import free_bytes
 from seamark._state.checksums import content_of, content_of_sums, row_sums
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
-from seamark._storage.memory.limits import MEMORY_SETTING, Need, allowed_bytes, room_for
+from seamark._storage.memory.limits import Need, allowed_bytes, room_for
 from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
 from seamark.inprocess.exceptions import RestartAbort
 
@@ -76,8 +76,8 @@ def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Pa
 
 
 def test_a_wrong_setting_is_named(monkeypatch) -> None:
-    monkeypatch.setenv(MEMORY_SETTING, "4G")
-    with pytest.raises(ValueError, match=f"{MEMORY_SETTING} must be a whole number of megabytes, not '4G'"):
+    monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "4G")
+    with pytest.raises(ValueError, match="MEGABYTES=4G is not a number of megabytes"):
         allowed_bytes(0)
 
 

@@ -17,7 +17,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import seamark
-from seamark._storage.memory import limits
 from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import saving
 from support.one_rank import Diary, new_process
@@ -384,7 +383,7 @@ def test_a_full_disk_ends_no_training(tmp_path: Path, monkeypatch, caplog) -> No
 @pytest.mark.parametrize("known_ahead", [True, False])
 def test_too_little_memory_is_one_warning_and_the_disk_protects(memory, tmp_path, monkeypatch, caplog, known_ahead):
     if known_ahead:
-        monkeypatch.setenv(limits.MEMORY_SETTING, "0")
+        monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "0")
     else:
         monkeypatch.setattr("seamark._storage.memory.slots.free_bytes", lambda: 0)
     with pytest.raises(Fault):

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from seamark._auto.adapters.attributes import AttributeState, Holder
-from seamark._base.environment import LEAVE_OUT
+from seamark._base.job_settings import LEAVE_OUT
 from seamark._state.schema import metadata
 from seamark._state.variables import leave_out
 from seamark._worker.errors.suspects import SUSPECTS
@@ -37,13 +37,13 @@ NAMES = ["root.late.cache", "root.net.scale", "root.seen", "root.sums", "root.ta
 @pytest.mark.parametrize(("when_saving", "when_loading"), [(True, True), (True, False), (False, True)])
 def test_named_variables_stay_as_the_setup_made_them(monkeypatch, caplog, when_saving, when_loading) -> None:
     first, second = make(), make()
-    monkeypatch.setenv(LEAVE_OUT, ", ".join(NAMES) if when_saving else "")
+    monkeypatch.setenv(LEAVE_OUT.name, ", ".join(NAMES) if when_saving else "")
     saving = variables_of(first)
     change(first)
     state = stored(saving.packed(tuple))
     assert bool(metadata(state)["variables"]["tensors"]) != when_saving
 
-    monkeypatch.setenv(LEAVE_OUT, ",".join(NAMES) if when_loading else "")
+    monkeypatch.setenv(LEAVE_OUT.name, ",".join(NAMES) if when_loading else "")
     loading = load(second, state)
     assert (second.seen, second.seen_twice, second.table) == ([], 2, {"a": 0, "b": 1})
     assert (vars(second.late), second.sums.tolist(), hasattr(second.net, "scale")) == ({"count": 7}, [0, 0], False)
@@ -54,7 +54,7 @@ def test_named_variables_stay_as_the_setup_made_them(monkeypatch, caplog, when_s
 
 
 def test_a_name_that_matches_nothing_is_said_once(monkeypatch, caplog) -> None:
-    monkeypatch.setenv(LEAVE_OUT, "root.see,root.table,root.net.weight")
+    monkeypatch.setenv(LEAVE_OUT.name, "root.see,root.table,root.net.weight")
     saving = variables_of(root := make(), root.net.parameters())
     saving.packed(tuple)
     saving.packed(tuple)
@@ -68,7 +68,7 @@ def test_attributes_of_a_trainer_are_left_out(monkeypatch) -> None:
     first.history, first.calls = [1], 1
     state = saving.state_dict()
 
-    monkeypatch.setenv(LEAVE_OUT, "Logger.history")
+    monkeypatch.setenv(LEAVE_OUT.name, "Logger.history")
     loading = AttributeState({"Logger": Holder(second)}, [])
     loading.load_state_dict(state)
     assert (second.history, second.calls, SUSPECTS.lost) == ([], 1, ("Logger.history",))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._worker.hangs.callstack import StackFrame, in_debugger, waits_for_ranks
 from seamark._worker.hangs.stall_timeouts import Pauses, StallSettings, stall_timeouts
 
 
@@ -49,48 +48,3 @@ def test_the_defaults_grow_with_the_history_of_the_run(history, expected):
 )
 def test_a_timeout_of_the_user_applies_exactly(settings, expected):
     assert chosen(steps=(20,), pause=400, group=7200, **settings) == expected
-
-
-@pytest.mark.parametrize("name", ["IDLE", "DEADLOCK", "WAIT", "STEP"])
-@pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "5min"])
-def test_a_timeout_that_is_not_valid_is_refused_by_name(name, text):
-    with pytest.raises(ValueError, match=f"SEAMARK_{name}_TIMEOUT={text} is not a valid timeout"):
-        StallSettings.read({f"SEAMARK_{name}_TIMEOUT": text})
-
-
-SCRIPT = StackFrame("/job/train.py", 7, "<module>")
-BARRIER = [StackFrame("/env/torch/distributed/distributed_c10d.py", 1, "barrier"), SCRIPT]
-BACKWARD = [StackFrame("/env/torch/autograd/graph.py", 1, "_engine_run_backward"), SCRIPT]
-OWN_THREAD = [StackFrame("/env/seamark/_torch/background.py", 1, "Background.result"), SCRIPT]
-SOCKET = [StackFrame("/usr/lib/python3.11/socket.py", 1, "SocketIO.readinto"), SCRIPT]
-SHARDED_SAVE = [StackFrame("/env/torch/distributed/checkpoint/filesystem.py", 1, "_write_item"), SCRIPT]
-
-
-@pytest.mark.parametrize(
-    ("calls", "helpers", "expected"),
-    [
-        (BARRIER, [], True),
-        (BACKWARD, [], True),
-        (BACKWARD, [BARRIER], True),
-        (BACKWARD, [SOCKET], False),
-        (OWN_THREAD, [BARRIER], True),
-        (OWN_THREAD, [BARRIER, SHARDED_SAVE], False),
-        (OWN_THREAD, [], False),
-        (SOCKET, [BARRIER], False),
-        (SHARDED_SAVE, [], False),
-        ([], [], False),
-    ],
-)
-def test_a_stack_shows_whether_a_rank_waits_for_the_others(calls, helpers, expected):
-    assert waits_for_ranks(calls, helpers) is expected
-
-
-def test_the_wait_for_an_asynchronous_collective_is_recognized_by_its_line(tmp_path):
-    (script := tmp_path / "train.py").write_text("handle.wait()\nos.wait()\ntime.sleep(9)\n")
-    assert [waits_for_ranks([StackFrame(str(script), line, "<module>")]) for line in (1, 2, 3)] == [True, False, False]
-
-
-def test_only_a_debuggers_prompt_counts_as_one():
-    assert in_debugger([StackFrame("/usr/lib/python3.11/pdb.py", 1, "Pdb.interaction"), SCRIPT])
-    assert not in_debugger([StackFrame("/usr/lib/python3.11/bdb.py", 1, "Bdb.run"), SCRIPT])
-    assert not in_debugger([StackFrame("/job/agent.py", 1, "Agent.interact"), SCRIPT])

@@ -20,7 +20,7 @@ from seamark._auto.files.aside import BLOCK, Aside, Piece, fill
 from seamark._auto.files.writers import databases
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
-from seamark._base.environment import OWN_FILES
+from seamark._base.job_settings import OWN_FILES
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_NEW = 2_000
@@ -53,7 +53,7 @@ class FileUpdates:
     def __init__(self, writings: Writings, aside: Aside) -> None:
         self._writings, self._aside = writings, aside
         self._files: dict[str, _UpdatedFile] = {}
-        self._owns_new = os.environ.get(OWN_FILES, "0") not in ("", "0")
+        self._owns_new = OWN_FILES.read()
         self._new = {path for path, each in writings.earlier.items() if each.is_new}
         self._own = {path for path, each in writings.earlier.items() if each.is_own}
         self._own = (self._own | self._new if self._owns_new else self._own) - writings.shared

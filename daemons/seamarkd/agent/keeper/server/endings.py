@@ -7,34 +7,21 @@ gone. A failure is reported at once. The next worker waits only if the old one h
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import stat
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ..base.processes import is_dying, stat_fields
 from ..base.records import Record
 from ..imports.preload import has_gpu
-from ..shared import marks
+from ..shared import job_settings, marks
 
-EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
-DEFAULT_SECONDS = 20.0
-"""Default exit timeout. It is shorter than the time that the other ranks wait for a replacement."""
 WORKING_SHARE = 0.01
 """The fraction of one CPU that counts as work. A destructor that only polls uses less."""
 MOST_PERIODS = 30
 """Maximum number of timeout periods for an active worker. A thread that spins on a GPU looks active forever."""
 FILES_SHOWN = 3
 TCP_LISTEN = "0A"
-
-
-def exit_timeout(env: Mapping[str, str]) -> float:
-    """Return the seconds for which a worker's destructors may stall, from `SEAMARK_EXIT_TIMEOUT` in `env`."""
-    with contextlib.suppress(ValueError):
-        if 0 < (seconds := float(env.get(EXIT_TIMEOUT, ""))) < math.inf:
-            return seconds
-    return DEFAULT_SECONDS
 
 
 @dataclass
@@ -65,7 +52,7 @@ class Ending:
         files = self.record.unfinished = _written_files(self.record.pid)[:FILES_SHOWN]
         self.record.hung = (
             f"was killed {now - self.since:.0f} s after its script had ended, because a destructor hangs "
-            f"({EXIT_TIMEOUT}={self.record.exit_timeout:g}). "
+            f"({job_settings.EXIT_TIMEOUT}={self.record.exit_timeout:g}). "
             + (f"These files may be incomplete: {', '.join(files)}" if files else "It had no file open for writing")
             + ". Close files and process groups before the script ends"
         )

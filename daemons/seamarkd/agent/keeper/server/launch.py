@@ -18,10 +18,9 @@ from ..children.child_process import ChildSpec, ForkedChild, Task, fork, spawn
 from ..children.store import Store, listen
 from ..children.worker import Worker
 from ..imports.preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
-from ..shared import marks, system_calls
+from ..shared import job_settings, marks, system_calls
 from ..standby.foreign_imports import pack, unpack
 from ..standby.pool import StandbyPool
-from .endings import exit_timeout
 from .job_code import JobCode
 from .writer import Writer
 
@@ -160,7 +159,7 @@ class Launcher:
                 page=page,
                 mark=mark,
                 gate=keeper_gate,
-                exit_timeout=exit_timeout(env),
+                exit_timeout=job_settings.EXIT_TIMEOUT.read_or_default(env),
             )
             undo.pop_all()
         return record

@@ -15,23 +15,16 @@ from collections.abc import Mapping
 from ..base.log import log_line
 from ..base.memory import AFTER_EXEC, MEMORY_FD, has_save_order
 from ..base.processes import Signal, send_signals
+from ..shared import job_settings
 from .job_code import JobCode
 
 MODULE, WAITING = "seamark._storage.last_save", "--waiting"
 # As in seamark._base.environment.
-SAVE_TIMEOUT, DEFAULT_SECONDS, MOST_SECONDS = "SEAMARK_SAVE_TIMEOUT", 30.0, 86_400.0
 SAVE_PERIODS = 10
 LEAST_PROGRESS = 1 << 20
 """Bytes that the writer must write within one timeout period to be granted another period."""
 KILL_SECONDS = 2.0
 """Seconds to wait for a killed writer to exit. On a dead mount, it may never exit."""
-
-
-def save_timeout(env: Mapping[str, str]) -> float:
-    with contextlib.suppress(ValueError):
-        if 0 < (seconds := float(env.get(SAVE_TIMEOUT, ""))) <= MOST_SECONDS:
-            return seconds
-    return DEFAULT_SECONDS
 
 
 class Writer:
@@ -47,7 +40,7 @@ class Writer:
 
     def __init__(self, env: Mapping[str, str], code: JobCode, memory: int | None) -> None:
         self.env = env
-        self.timeout = save_timeout(env)
+        self.timeout = job_settings.SAVE_TIMEOUT.read_or_default(env)
         self.pids: set[int] = set()
         self.deadline: float | None = None
         self.problem = ""
@@ -114,7 +107,8 @@ class Writer:
             self.deadline = None
             if self._pid and self._is_last:
                 self._failed(
-                    f"did not end within {self._periods * self.timeout:g} s: check the disk, or raise {SAVE_TIMEOUT}"
+                    f"did not end within {self._periods * self.timeout:g} s: check the disk, or raise "
+                    f"{job_settings.SAVE_TIMEOUT}"
                 )
             self._kill(now)
 

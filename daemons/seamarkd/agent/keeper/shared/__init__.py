@@ -7,6 +7,7 @@ was installed with this keeper. They may import only the standard library and, b
     code_copy       makes the job's copy of Seamark
     debuggers       notices when the user quits a debugger
     init_again      lets a script call `init_process_group` a second time
+    job_settings    the job's variables, with their ``setting_types``
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
     own_descriptor  keeps the job's memory from programs that a worker starts
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
         after_import,
         code_copy,
         debuggers,
+        job_settings,
         main_script,
         marks,
         own_descriptor,
@@ -38,6 +40,7 @@ __all__ = [
     "code_copy",
     "debuggers",
     "init_again",
+    "job_settings",
     "main_script",
     "marks",
     "own_descriptor",

@@ -46,10 +46,8 @@ from ..imports.import_log import (
     users_files,
 )
 from ..imports.preload import READ_LATER, READERS, has_opened_gpu, record_readers
-from ..shared import system_calls
+from ..shared import job_settings, system_calls
 
-SPARE_MEGABYTES = "SEAMARK_SPARE_MEGABYTES"
-DEFAULT_MEGABYTES = 1024
 PER_START = frozenset((
     "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "SEAMARK_INCARNATION",
     "SEAMARK_GENERATION", "SEAMARK_STORE", "SEAMARK_STATE_DICT", "SEAMARK_DRILL", STDERR_COPY, PROGRESS_FD, MEMORY_FD,
@@ -73,9 +71,8 @@ TURN_SECONDS = 0.05
 
 
 def memory_limit(env: Mapping[str, str]) -> int:
-    """Return the memory limit in bytes for a standby's imports. 0 or a word such as `none` disables them."""
-    text = env.get(SPARE_MEGABYTES, "").strip()
-    return (int(text) if text.isdecimal() else 0 if text else DEFAULT_MEGABYTES) << 20
+    """Return the memory limit in bytes for a standby's imports. 0 disables them."""
+    return job_settings.SPARE_MEGABYTES.read_or_default(env) << 20
 
 
 def same_rank(old: ChildSpec, new: ChildSpec, unknown: Collection[str] = PER_START) -> bool:
@@ -311,7 +308,7 @@ class ImportsAhead:
     def _check_resources(self) -> None:
         limit = memory_limit(self._spec.env)
         if private_bytes() - self._memory > limit:
-            self._give_up(f"the imports take more than {limit >> 20} MB ({SPARE_MEGABYTES})")
+            self._give_up(f"the imports take more than {limit >> 20} MB ({job_settings.SPARE_MEGABYTES})")
         if has_opened_gpu():
             self._give_up("it starts the GPU's driver")
 
@@ -377,7 +374,7 @@ def other_value_warning(module: str, names: Collection[str]) -> str:
     return (
         f"seamark: {module} was imported in advance, with the {', '.join(names)} that the script had set "
         "before the restart, so it may ignore the new values; set the same values at each start, or "
-        f"disable early imports with {SPARE_MEGABYTES}=0"
+        f"disable early imports with {job_settings.SPARE_MEGABYTES}=0"
     )
 
 
