@@ -22,8 +22,7 @@ def decide(outputs: Outputs, operation: Operation, path: str) -> Action:
     if is_held_back and position.phase is RunPhase.REPEATED_SETUP:
         # A launcher learns only from the record that its ranks have resumed, which ends its own replay.
         outputs.hidden.follow_others()
-        action = action_for(position.phase, is_of_kind, operation)
-    outputs.flags.check(operation, path, action)
+        return action_for(position.phase, is_of_kind, operation)
     return action
 
 

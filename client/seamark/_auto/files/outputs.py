@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from seamark._auto.files.aside import Aside, discard
-from seamark._auto.files.flags import Flags
 from seamark._auto.files.hiding import HiddenOutputs
 from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
 from seamark._auto.files.logs import Logs
@@ -101,7 +100,6 @@ class Outputs:
         for path, each in journal.first.items():
             if each.kind == "checkpoint" and each.is_of_loop:
                 script_files.note_checkpoint(path)
-        self.flags = Flags(self, is_replaying=bool(earlier), hides=not script_resumes_itself)
         self.enter_stage()
 
     # --- the run's events ----------------------------------------------------------------------------------

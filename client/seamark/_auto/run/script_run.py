@@ -394,7 +394,6 @@ class ScriptRun:
         """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
         self.is_in_custom_loop = is_custom_loop
         self.note(UPDATED)
-        self.outputs.flags.enter(self.outputs.flags.stage // 2 * 2 + 1)
         self._report(RunEvent.LOOP_BEGUN)
         self.outputs.enter_stage()
         if not self.saved:
@@ -403,7 +402,6 @@ class ScriptRun:
     def end_training(self) -> None:
         """Switches to the code after a training loop. Call it however the loop exits."""
         self.is_in_custom_loop = False
-        self.outputs.flags.enter(2 * len(self.trainings))
         self._report(RunEvent.LOOP_ENDED if self.trainings else RunEvent.FIRST_LOOP_DROPPED)
         self.outputs.enter_stage()
 
@@ -411,20 +409,15 @@ class ScriptRun:
         """Protects the outputs from code that is about to run again, with later weights than the first time."""
         if self.position.phase not in RERUN:
             self.outputs.begin_rerun(snapshot_at)
-        self.outputs.flags.later_weights = True
-        self.outputs.flags.snapshot_at = snapshot_at
         self._report(RunEvent.CODE_RERUNS)
 
     def repeat_steps(self) -> None:
         """Lets a restored loop before the interrupted one run to its end."""
-        self.outputs.flags.later_weights = False
-        self.outputs.flags.repeats_steps = True
         self._report(RunEvent.EARLIER_LOOP_RESTORED)
         self.outputs.writers.after_earlier_loop()
 
     def resume(self, saved: Metadata, number: int, step: int, *, is_of_parent: bool) -> None:
         """Ends the replay, and takes the files back to ``saved``, the state of ``step`` in the loop ``number``."""
-        self.outputs.flags.end_replay()
         self._report(RunEvent.REPLAY_ENDED)
         if self.travel and not is_of_parent:
             self.travel.resume((number, step), saved, self.outputs)
@@ -433,7 +426,6 @@ class ScriptRun:
     def start_over(self, *, is_protected: bool = True) -> None:
         """Ends the replay, if there is one, without a state."""
         if self.position.phase in REPLAY:
-            self.outputs.flags.end_replay()
             self._report(RunEvent.REPLAY_ENDED)
             self.outputs.start_over(is_protected=is_protected)
 
@@ -444,14 +436,12 @@ class ScriptRun:
             self.start_over(is_protected=False)
 
     def _follow_ranks(self) -> None:
-        self.outputs.flags.end_replay()
         self._report(RunEvent.REPLAY_ENDED)
         self.outputs.end_replay()
 
     def _report(self, event: RunEvent) -> None:
         was_rerun = self.position.phase in RERUN
         self.position.advance(event, len(self.trainings))
-        self.outputs.flags.check_phase()
         if was_rerun and self.position.phase not in RERUN:
             self.outputs.end_rerun()
 
