@@ -134,13 +134,13 @@ FUNCTIONS = [thing for thing in THINGS if type(thing) is FunctionType and is_of_
 OWNERS = [thing for thing in THINGS if issubclass(type(thing), type) and is_of_framework(vars(thing).get("__module__"))]
 OWNERS += [module for name, module in sys.modules.items() if is_of_framework(name) and type(module) is ModuleType]
 KNOWN = {name for function in FUNCTIONS for code in codes_in(function.__code__) for name in code.co_names}
-ADAPTER = {"transformers": "_transformers/loop.py", "deepspeed": "_deepspeed/deepspeed_engine.py"}.get(
-    KIND, f"_{KIND}/*.py"
-)
-SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("integrations").glob(ADAPTER)))
-USED = (
-    set(re.findall(r"""(?:(?<!self)(?<!seamark)(?<!integrations)\.|["( ](?=\w+["=]))(_[A-Za-z]\w+)""", SOURCE)) & KNOWN
-)
+ADAPTER = {
+    "transformers": "trainers/transformers.py",
+    "deepspeed": "deepspeed/engine.py",
+}.get(KIND, f"trainers/{KIND}/*.py")
+SOURCE = "".join(map(Path.read_text, Path(seamark.__file__).with_name("_auto").glob(ADAPTER)))
+assert SOURCE, f"{ADAPTER} has moved"
+USED = set(re.findall(r"""(?:(?<!self)(?<!seamark)\.|["( ](?=\w+["=]))(_[A-Za-z]\w+)""", SOURCE)) & KNOWN
 gc.freeze()
 for name in ["plain", "no_name", *(sys.argv[2:] or sorted(USED | PUBLIC.get(KIND, set())))]:
     print(f"\ntrying {name}", flush=True)

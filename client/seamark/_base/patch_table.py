@@ -210,7 +210,7 @@ REGISTERED = (
           "Add a `sitecustomize` module to `PYTHONPATH`, which hooks child interpreters. An existing one runs first."),
     Patch("os.environ", "_auto/install/launched_programs.py", When.CHILD,
           "Unset `OMP_NUM_THREADS` if Seamark chose the value, so that the launcher can choose its own."),
-    Patch("sys.excepthook", "_auto/install/tracebacks.py", When.AUTO, "Hide Seamark's frames in tracebacks."),
+    Patch("sys.excepthook", "_auto/install/script.py", When.AUTO, "Hide Seamark's frames in tracebacks."),
     Patch("sys.excepthook", "_worker/calls/unwrapped_loops.py", When.SNAPSHOTS,
           "Hold back a communication error that another rank's failure has caused."),
     Patch("logging.Logger.propagate", "_auto/install/process.py", When.AUTO,

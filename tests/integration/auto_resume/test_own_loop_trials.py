@@ -144,6 +144,14 @@ def test_a_script_that_ends_with_an_error_keeps_its_state(trial, tmp_path: Path,
     assert list(tmp_path.glob("out/_seamark-*/record-*.jsonl"))
 
 
+def test_an_error_in_the_header_of_a_loop_shows_no_frame_of_seamark(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT.replace("range(4):", "range(4) if epoch < 2 else None:"))
+    assert trial(tmp_path / "run", script) == 1
+    shown = read(tmp_path / "run").partition('train.py", line 7')[2]
+    assert "TypeError: 'NoneType' object is not iterable" in shown
+    assert "/_auto/" not in shown
+
+
 def test_a_traceback_is_that_of_the_plain_script_and_no_pyc_has_hooks(trial, tmp_path: Path, script: Path) -> None:
     (tmp_path / "broken.py").write_text(
         "import torch\n\ndef run(step):\n"

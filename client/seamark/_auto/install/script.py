@@ -6,17 +6,20 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from types import TracebackType
 from typing import Any
 
 from seamark._auto.hooks import file_hooks
 from seamark._auto.install.seeding import adopt_seed
-from seamark._auto.install.tracebacks import hide_own_frames
 from seamark._auto.run.script_run import ScriptRun, current_run, open_run
 from seamark._base.environment import COMMAND, STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import patch
 from seamark._base.user_code import SEAMARK
 from seamark._worker.host import launched
 from seamark._worker.outage_report import report_if_outage
+
+FORWARDING = (__file__, f"{SEAMARK}/_auto/loops/")
+"""The files whose frames are hidden even at the end of a traceback, because they only take the script's items."""
 
 
 def begin_script(command: Sequence[str]) -> ScriptRun:
@@ -42,7 +45,7 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
             run.keep_state()
-            hide_own_frames()
+            _hide_own_frames()
             # A script may go on after one of its helper programs has failed.
             if run.trainings or run.saved or COMMAND in os.environ or not launched.is_below_launcher():
                 _report_if_outage(run, error)
@@ -91,3 +94,37 @@ def watch_processes() -> None:
 
     patch(module.BaseProcess, name, run_and_remove_state)
     patch(module.BaseProcess, "run", run_and_report_outage)
+
+
+def _hide_own_frames() -> None:
+    """Installs an exception hook that hides Seamark's frames, so that a loader's error has its usual traceback."""
+    report = sys.excepthook
+
+    def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+        shown = _without_own_frames(frames)
+        report(kind, error.with_traceback(shown), shown)
+
+    sys.excepthook = excepthook
+
+
+def _without_own_frames(frames: TracebackType | None) -> TracebackType | None:
+    """Returns the traceback without the Seamark frames that only forward a call.
+
+    Seamark frames at the end are kept, because they raised the error.
+    """
+    kept: list[TracebackType] = []
+    own: list[TracebackType] = []
+    while frames is not None:
+        code = frames.tb_frame.f_code
+        if code.co_filename.startswith((SEAMARK + os.sep, contextlib.__file__) if own else SEAMARK + os.sep):
+            own.append(frames)
+        else:
+            # The lambda of a loop's head has the line of the loop's own frame.
+            kept += [] if own and code.co_name == "<lambda>" else [frames]
+            own = []
+        frames = frames.tb_next
+    kept += [each for each in own if not each.tb_frame.f_code.co_filename.startswith(FORWARDING)]
+    shown = None
+    for each in reversed(kept):
+        shown = TracebackType(shown, each.tb_frame, each.tb_lasti, each.tb_lineno)
+    return shown
