@@ -9,7 +9,7 @@ import json
 import re
 import sqlite3
 import zipfile
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 import torch
@@ -70,8 +70,14 @@ def _content(path: Path) -> object:
     return path.read_bytes().split(b"\n")
 
 
-def is_named(path: str, notes: Iterable[str]) -> bool:
-    """Whether a note has this path, that of one of TensorBoard's files in it, or that of a rotated copy's log."""
+def is_named(path: str, notes: Collection[str]) -> bool:
+    """Whether a note has this path, that of one of TensorBoard's files in it, or that of a rotated copy's log.
+
+    The note about a thread's unfinished file also says that its next action, the rename, is missing.
+    """
+    unfinished = [note for note in notes if "a thread of the script was writing" in note]
+    if path.endswith(".pt") and is_named(path.replace(".pt", ".tmp"), unfinished):
+        return True
     path = re.sub(r"(\.log)\.\d+$", r"\1", path)
     pattern = rf"(?<![\w.-]){re.escape(path)}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
     return any(re.search(pattern, DATES.sub("TIME", note)) for note in notes)

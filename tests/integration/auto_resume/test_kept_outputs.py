@@ -207,6 +207,13 @@ def test_a_repeated_step_that_reads_a_later_checkpoint_is_named(trial, tmp_path,
     assert said(out, "a repeated step has read a.pt")
 
 
+def test_a_step_that_reads_what_an_attempt_without_a_snapshot_has_written_is_named(trial, tmp_path, script):
+    step = f"n = int(Path('n').read_text()) if os.path.exists('n') else 0; Path('n').write_text(str(n + 1)); {MOMENT}"
+    write(script, step=step)
+    killed_once(trial, out := tmp_path / "run", script, kill_at=3)
+    assert said(out, "a repeated step has read n,")
+
+
 SAVES = """
 def save(epoch):
     torch.save(epoch, f'{epoch}.tmp')

@@ -17,6 +17,8 @@ WANTED = {"out": "a directory", "out/a.gz": 1, "board": "points"}
         ({"out/a.gz": 2, "out/a.gz.1": 1}, "see out/a.gz", ["out/a.gz.1"]),
         ({"new": "a directory", "new/b": 1}, "see new/", []),
         ({"new": "a directory", "new/b": 1, "new/c": 1}, "see new/b", ["new/c"]),
+        ({"a.tmp": 1, "a.pt": 1}, "a thread of the script was writing a.tmp when", []),
+        ({"a.tmp": 1, "a.pt": 1}, "see a.tmp", ["a.pt"]),
         ({"board": "fewer points"}, "see board/events.out.tfevents.1.host", []),
     ],
 )

@@ -201,8 +201,8 @@ class Outputs:
     def start_over(self, *, is_protected: bool) -> None:
         """Resets the logs. Call it when the replay has ended without a state, or in an unprotected loop."""
         self.end_replay()
-        self.writers.start_over()
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
+        self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
         if self.own_checkpoints:
             tell_user(

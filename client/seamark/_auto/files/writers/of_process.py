@@ -61,6 +61,7 @@ class Writers:
         self._thread = 0
         self._started_at = time.time()
         self._trains_since = self._resumed_from = math.inf
+        self._has_started_over = False
 
     # --- what the hooks report -----------------------------------------------------------------------------
 
@@ -121,8 +122,10 @@ class Writers:
             self._read_in_steps.add(path)
         first = self._journal.first.get(path)
         if first and first.rank == self._record.rank and path not in self.threads.earlier:
+            # In a run that has started over, all that the earlier steps have written is from a later step.
+            since = 0.0 if self._has_started_over and first.is_of_loop else self._resumed_from
             with contextlib.suppress(OSError):
-                if self._resumed_from < os.path.getmtime(path) < self._started_at - 0.05:
+                if since < os.path.getmtime(path) < self._started_at - 0.05:
                     tell_user(
                         f"a repeated step has read {os.path.relpath(path)}, which later steps had already changed, so "
                         "the result may differ from that of an undisturbed run"
@@ -172,8 +175,13 @@ class Writers:
         self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
         self.threads.name_unfinished(snapshot_at)
 
-    def start_over(self) -> None:
-        """Leaves the earlier files aside until the run, which has no state, has written them again."""
+    def start_over(self, *, is_from_start: bool) -> None:
+        """Leaves the earlier files aside until the run, which has no state, has written them again.
+
+        Args:
+            is_from_start: False if the script may resume from its own checkpoint, and so needs its earlier files.
+        """
+        self._has_started_over = is_from_start
         for piece in self._waiting():
             with contextlib.suppress(OSError):
                 self._aside.release(piece)
