@@ -19,7 +19,7 @@ TIMEOUT = Duration(unlimited=0.0, longest=1e9 - 1)
 """A timeout of the ranks and the agent, for which 0.0 means no limit."""
 INTERVAL = Duration(word="never", allows_zero=True)
 BOUNDED = Duration(unlimited=DAY, word="")
-"""A time for which something has to be waited, so that ``none`` means a day."""
+"""A duration whose readers need a finite number, so that ``none`` means a day."""
 
 SECTIONS: dict[str, list[JobSetting[Any]]] = {}
 """All settings, by the heading of their table in the manual."""
@@ -78,6 +78,7 @@ SAVE_TIMEOUT = _declare(
     "SEAMARK_SAVE_TIMEOUT", Duration(unlimited=DAY, word="", longest=DAY), 30.0,
     "The time that a job has to save when it is stopped. `none` is the maximum, a day.",
     "train/preemption.md#the-time-to-save")
+# Most silences that are shorter than the default end by themselves.
 SAVE_WHILE_WAITING = _declare(
     "SEAMARK_SAVE_WHILE_WAITING", Duration(), 5.0,
     "The time after which hosts that wait for a lost one save their snapshots.",
@@ -137,6 +138,7 @@ HOST_TIMEOUT: JobSetting[float | None] = _declare(
     "SEAMARK_HOST_TIMEOUT", Duration(longest=1e9 - 1), None,
     "The time that a job outside the wrapper waits for a silent host before it restarts.",
     "operate/hosts.md#when-a-node-is-lost", "30; 600 without snapshots")
+# The default is shorter than the time that the other ranks wait for a replacement.
 EXIT_TIMEOUT = _declare(
     "SEAMARK_EXIT_TIMEOUT", BOUNDED, 20.0,
     "The time that an exiting worker may stall in destructors. `none` is a day.",
