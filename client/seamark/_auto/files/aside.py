@@ -16,6 +16,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -29,6 +30,8 @@ IN_RUN, LOCAL = "aside", f"{DIRECTORY}.aside"
 """The directory for pieces inside the run's directory, and the prefix of one that is used if that is not at hand."""
 EVENTS = ".tfevents."
 BLOCK = 1 << 20
+CREATE_TRIES = 10
+T = TypeVar("T")
 
 
 class Piece(msgspec.Struct, omit_defaults=True):
@@ -91,7 +94,7 @@ class Aside:
     def keep(self, path: str, content: bytes | Path, *, is_waiting: bool = False, rank: int | None = None) -> None:
         """Keeps the ``content`` of a file that other code is about to overwrite."""
         piece = self._new_piece(path, is_waiting=is_waiting, rank=rank)
-        files.create(self.file_of(piece), content)
+        self._create(lambda: files.create(self.file_of(piece), content))
         self._describe(piece)
 
     def cut(self, path: str, start: int, end: int, *, repeated_from: int | None = None) -> int:
@@ -103,7 +106,7 @@ class Aside:
         with io.FileIO(path, "r+") as file:
             if start < (last := min(end, end if repeated_from is None else repeated_from)):
                 piece = self._new_piece(path, start=start)
-                with self.file_of(piece).open("xb") as kept:
+                with self._create(lambda: self.file_of(piece).open("xb")) as kept:
                     kept.writelines(
                         os.pread(file.fileno(), min(BLOCK, last - at), at) for at in range(start, last, BLOCK)
                     )
@@ -184,10 +187,20 @@ class Aside:
         return [*(Path(place, IN_RUN) for place in self._record.local_places), Path(self._record.absolute("."), local)]
 
     def _new_piece(self, path: str, *, start: int = 0, is_waiting: bool = False, rank: int | None = None) -> Piece:
-        (directory := self._directories()[0]).mkdir(exist_ok=True)
+        directory = self._directories()[0]
         kept, original = map(self._record.portable, (str(directory / os.urandom(8).hex()), path))
         rank = self._record.rank if rank is None else rank
         return Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting)
+
+    def _create(self, create: Callable[[], T]) -> T:
+        """Calls ``create``, which makes a file in the pieces' directory. Any rank may remove that while it is empty."""
+        directory = self._directories()[0]
+        for _ in range(CREATE_TRIES - 1):
+            with contextlib.suppress(FileNotFoundError, FileExistsError):
+                directory.mkdir(exist_ok=True)
+                return create()
+        directory.mkdir(exist_ok=True)
+        return create()
 
     def _descriptions(self, piece: Piece) -> list[Path]:
         return [directory / f"{os.path.basename(piece.kept)}.json" for directory in self._directories()]
@@ -198,7 +211,7 @@ class Aside:
 
     def _move(self, path: str, piece: Piece) -> None:
         # With the description first, a kill leaves no piece whose origin is unknown.
-        self._describe(piece)
+        self._create(lambda: self._describe(piece))
         try:
             os.rename(path, self.file_of(piece))
         except OSError:
