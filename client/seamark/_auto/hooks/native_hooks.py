@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from types import FrameType
 from typing import Any
 
 from seamark._auto.hooks.file_hooks import path_of_script
@@ -27,7 +28,7 @@ def _patch_sqlite() -> None:
     def connect(*arguments: Any, **named: Any) -> Any:
         given = arguments[0] if arguments else named.get("database")
         # The database of a library, such as an Optuna study, also has other runs.
-        is_file = has_hooks(sys._getframe(1).f_code.co_filename) and not str(given).startswith((":memory:", "file:"))
+        is_file = _is_of_script(sys._getframe(1)) and not str(given).startswith((":memory:", "file:"))
         run = current_run()
         if run and is_file and given and (path := path_of_script(run, given)):
             run.outputs.writers.before_update(path, "database", empties=False)
@@ -36,6 +37,12 @@ def _patch_sqlite() -> None:
         return original(*arguments, **named)
 
     patch(module, "connect", connect)
+
+
+def _is_of_script(frame: FrameType) -> bool:
+    """Whether a frame has the user's code, or that of an installed module that is run as a program and not imported."""
+    module = frame.f_globals.get("__name__")
+    return has_hooks(frame.f_code.co_filename) or module == "__main__" or module not in sys.modules
 
 
 def _patch_h5py() -> None:

@@ -365,7 +365,15 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._adapter.load(is_last=is_last)
         self._history.load(self._saved["history"], self._trainer.state.log_history)
 
+    def _make_evaluation_loaders(self) -> None:
+        """Makes the loaders that own the saved persistent workers. Otherwise a later trainer's would take them."""
+        trainer = self._trainer
+        if trainer.args.dataloader_persistent_workers and trainer.args.eval_strategy != "no":
+            for name in trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]:
+                trainer.get_eval_dataloader(name)
+
     def _load_ended(self) -> None:
+        self._make_evaluation_loaders()
         self._load(is_last=False)
         # The weights are the final ones already, and a later training may have replaced that checkpoint.
         self._trainer.state.best_model_checkpoint = None

@@ -444,6 +444,9 @@ class AsWithoutSeamark(FitLoop):
             tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
         super()._begin(self._name())
         self._files.write()
+        if self._adapter.has_ended and self._adapter.saved:
+            # A later training may go on with the same loader.
+            self._loaders.load_generators(self._adapter.saved["loaders"])
         if (saved := self._saved) is not None and self._adapter.is_between_epochs:
             self._loaders.make_again(saved["loaders"])
             self._load(is_last=True)
