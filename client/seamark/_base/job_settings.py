@@ -153,7 +153,7 @@ TIME_STEPS = _declare(
     "operate/monitoring.md#slow-jobs")
 WARM_NODES = _declare(
     "SEAMARK_WARM_NODES", Count("nodes", turns_off=True), 1,
-    "The number of warm spares, at most 8.",
+    "The number of warm spares. More than 8 count as 8.",
     "train/preemption.md#warm-spares")
 SPARE_MEGABYTES = _declare(
     "SEAMARK_SPARE_MEGABYTES", Count("megabytes", turns_off=True), 1024,
@@ -191,7 +191,8 @@ EXCLUDE_OUTPUTS: JobSetting[list[str]] = _declare(
     "guide/files.md#on-a-new-machine")
 SAME_RUN = _declare(
     "SEAMARK_SAME_RUN", Switch(), False,
-    "Resumes a run even though its fingerprint differs, or an edit asks for an older checkpoint of the script.",
+    "Resumes a run that would be refused, because its fingerprint differs although no file was edited, or because an "
+    "edit asks for an older checkpoint of the script.",
     "train/same-run.md#the-fingerprint")
 OWN_FILES = _declare(
     "SEAMARK_OWN_FILES", Switch(), False,

@@ -79,7 +79,8 @@ class Duration(Text):
         limits = "0 or more" if self.allows_zero else "more than 0"
         if self.longest < 1e6:
             limits += f" and at most {self.longest:g} s"
-        raise ValueError(f"is not a valid duration: set it to {limits}, such as 90, 10m or 2h, or to none")
+        examples = "90, 10m or 2h" if self.unit == "s" else "10m or 2h"
+        raise ValueError(f"is not a valid duration: set it to {limits}, such as {examples}, or to none")
 
     def spell(self, text: str) -> str:
         if self.word and text.lower() in NO_LIMIT:
