@@ -84,7 +84,9 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
         with training(home, kind, has_parent=as_parent) as run:
             assert run.finish() == 0, run.text() + run.logs()
             assert ("this run starts from step" in run.text()) == as_parent
-    assert 0 < steps_made(home) == STEPS - expected["steps_made"], run.text()
+            # Since 0.6.0, a bucket also gives back the file that counts the steps.
+            has_outputs = any((stored / kind).glob("*/outputs"))
+            assert 0 < steps_made(home) == STEPS - (0 if has_outputs else expected["steps_made"]), run.text()
     # The last bits differ between processors and versions of torch.
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
 
