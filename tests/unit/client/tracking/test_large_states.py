@@ -133,6 +133,9 @@ def test_a_change_in_the_middle_of_a_step_gives_the_plain_bits(change, fault_in,
             update(model, optimizer)
             if step == last:
                 break
+        if state:
+            # A break does not wait for the thread that completes the last snapshot.
+            settle(state)
         return model.weight.tolist(), first
 
     plain, _ = train(9, is_tracked=False)
@@ -238,7 +241,7 @@ def test_a_bad_step_is_found_although_the_next_one_crashes_before_its_check_has_
         model, optimizer = build()
         for step in (state := seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)).steps(8):
             settle(state)
-            torch.distributions.Categorical(logits=model.weight)
+            torch.distributions.Categorical(logits=model.weight, validate_args=True)
             update(model, optimizer, math.nan if step == 4 else 1.0)
 
     def until_the_crash(storage, original=memory_storage.MemoryStorage.finish_copy):
