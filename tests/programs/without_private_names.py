@@ -97,6 +97,7 @@ def rename(old):
 
 
 def try_without(name):
+    from seamark._auto.install.script import begin_script
     from seamark.integrations import auto_resume
 
     notes = []
@@ -108,6 +109,8 @@ def try_without(name):
         auto_resume.install()
     with tempfile.TemporaryDirectory() as place:
         os.chdir(place)
+        if name != "plain":
+            begin_script(sys.argv)
         torch.manual_seed(0)
         weights = [weight.tolist() for weight in train().parameters()]
     print(f"\n{json.dumps({'name': name, 'notes': notes, 'weights': weights})}", flush=True)
