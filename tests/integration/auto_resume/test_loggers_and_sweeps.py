@@ -28,7 +28,8 @@ def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, scri
 
 
 def wandb_ids(home):
-    return [path.name.rpartition("-")[2] for path in sorted(home.glob("wandb/offline-run-*"))]
+    """The names are offline-run-TIME-ID, with a further number if a run is resumed within the same second."""
+    return [path.name.split("-")[3] for path in sorted(home.glob("wandb/offline-run-*"))]
 
 
 @pytest.mark.parametrize("arguments", ["", "id='own', resume='allow'"])
