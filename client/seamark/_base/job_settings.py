@@ -189,6 +189,10 @@ EXCLUDE_OUTPUTS: JobSetting[list[str]] = _declare(
     "SEAMARK_EXCLUDE_OUTPUTS", Several(":"), [],
     "The values of `--exclude-output`, separated by colons.",
     "guide/files.md#on-a-new-machine")
+COPY_CHANGED_FILES = _declare(
+    "SEAMARK_COPY_CHANGED_FILES", Switch(), False,
+    "Copies each file that changes during training in the run's directories, whoever has written it.",
+    "train/outputs.md#what-travels")
 SAME_RUN = _declare(
     "SEAMARK_SAME_RUN", Switch(), False,
     "Resumes a run that would be refused, because its fingerprint differs although no file was edited, or because an "

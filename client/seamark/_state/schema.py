@@ -141,6 +141,8 @@ class Metadata(TypedDict, total=False):
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     later_files: list[str]
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
+    latest_files: list[str]
+    """The newest paths for which the run's record had no room (``_auto/files/series.py``)."""
     streams: list[str]
     """The open files that a resume can't continue (``_auto/files/writers/streams.py``)."""
     updated_files: dict[str, bytes | None]

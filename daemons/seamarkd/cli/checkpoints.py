@@ -60,7 +60,7 @@ def checkpoints() -> None:
 
 @checkpoints.command("list")
 @click.argument("location", type=PathOrBucket(), default=".")
-@click.option("--verify", "verifies", is_flag=True, help="Read all data. The exit code is 1 if a step is damaged.")
+@click.option("--verify", "verifies", is_flag=True, help="Read all data. The exit code is 1 if any is damaged.")
 @click.option("--json", "as_json", is_flag=True, help="Print the steps as JSON.")
 def list_steps(location: str, verifies: bool, as_json: bool) -> int:
     """Shows the runs in LOCATION, with their parents, and the size, age and recorded loss of each saved step."""
@@ -71,6 +71,9 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         )
         runs = {place: stored_runs.read_run(place) for place in places if place}
         damages = {saved: _damage_of(saved) for saved in steps if verifies and saved.is_complete}
+        problems = [*filter(None, damages.values()), *(text for run in runs.values() for text in run.damaged_lists)]
+        if verifies:
+            problems += itertools.chain.from_iterable(map(_damage_of_outputs, runs.values()))
     if as_json:
         rows = [saved._asdict() | ({"damage": damages[saved]} if saved in damages else {}) for saved in steps]
         for row in rows:
@@ -103,9 +106,9 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         if parent := run.parent:
             start = f"has started from step {parent.step} of {urls.relative(parent.run)}"
             click.echo(printable(f"{urls.relative(run.directory)} {start}"))
-    for damage in filter(None, damages.values()):
-        click.echo(printable(f"seamark: {damage}"), err=True)
-    return FAILED if any(damages.values()) else SUCCEEDED
+    for problem in problems:
+        click.echo(printable(f"seamark: {problem}"), err=True)
+    return FAILED if problems else SUCCEEDED
 
 
 @checkpoints.command()
@@ -162,7 +165,7 @@ def download(location: str, output: Path) -> int:
     """
     with _explained():
         run = stored_runs.read_run(_only_run(location))
-        if not run.outputs:
+        if not run.outputs and not run.damaged_lists:
             raise CheckpointError(f"{urls.relative(run.directory)} has no files: they are where the script wrote them")
         with _progress("downloading", sum(each.size for each in run.files)) as advance:
             count, problems = stored_runs.download(run, str(output), advance)
@@ -236,6 +239,14 @@ def _damage_of(saved: SavedStep) -> str:
     except CheckpointError as error:
         return str(error)
     return ""
+
+
+def _damage_of_outputs(run: stored_runs.StoredRun) -> list[str]:
+    if not run.files:
+        return []
+    with _progress("verifying the stored files", sum(each.size for each in run.files)) as advance:
+        damaged = stored_runs.damaged_files(run, advance)
+    return [f"the stored {path} of {urls.relative(run.directory)} is damaged" for path in damaged]
 
 
 def _script_of(place: str) -> str:

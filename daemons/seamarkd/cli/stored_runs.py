@@ -13,12 +13,11 @@ from seamark._auto.record.events import Event, read_events
 from seamark._auto.record.parent import Parent, dead_ends_in
 from seamark._auto.sync import lists
 from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
-from seamark._auto.sync.unpacking import Unpacker
+from seamark._auto.sync.unpacking import Unpacker, downloads, is_valid
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import any_store
-from seamark.checkpointing.marks import CheckpointError
 
 RUN = re.compile(r"_seamark(-[-0-9a-f]+)?(\.\d+)?")
 PROBLEMS = {
@@ -37,6 +36,8 @@ class StoredRun(NamedTuple):
     parent: Parent | None
     dead_ends: set[tuple[str, int]]
     """A result of `dead_ends_in`."""
+    damaged_lists: list[str]
+    """What is wrong with each host's list that is not among the ``outputs``."""
 
     @property
     def files(self) -> list[OutputEntry]:
@@ -58,17 +59,35 @@ def runs_in(location: str) -> list[str]:
 
 
 def read_run(directory: str) -> StoredRun:
-    """Reads what is known of a run besides its checkpoints. Raises an OSError or a CheckpointError if that fails."""
-    try:
-        names = lists.lists_for(directory, None)
-        outputs = {host: Shelf(directory, host).read(name) for host, name in names.items() if name}
-    except DamagedObject as error:
-        raise CheckpointError(str(error)) from None
+    """Reads what is known of a run besides its checkpoints. Raises an OSError if that fails."""
+    outputs = {}
+    damaged_lists = []
+    for host, name in lists.lists_for(directory, None).items():
+        try:
+            if name:
+                outputs[host] = Shelf(directory, host).read(name)
+        except DamagedObject as error:
+            damaged_lists.append(str(error))
     events: list[Event] = []
     # The checkpoints of a run with a damaged record can still be listed and exported.
     with contextlib.suppress(RestartAbort):
         events = read_events(directory)
-    return StoredRun(directory, finished.is_finished(directory), outputs, Parent.noted_in(events), dead_ends_in(events))
+    is_finished = finished.is_finished(directory)
+    return StoredRun(directory, is_finished, outputs, Parent.noted_in(events), dead_ends_in(events), damaged_lists)
+
+
+def damaged_files(run: StoredRun, on_progress: Callable[[int], object]) -> list[str]:
+    """Reads all stored outputs of a run, and returns the paths of those that are damaged."""
+    damaged: list[str] = []
+    for host, outputs in run.outputs.items():
+        files = {path: entry for path, entry in outputs.entries.items() if entry.kind == "file"}
+        valid = {path: entry for path, entry in files.items() if is_valid("file", entry)}
+        damaged += files.keys() - valid.keys()
+        chunks = downloads(Shelf(run.directory, host), list(valid.values()), on_progress)
+        for path, entry in valid.items():
+            if sum(next(chunks) is None for _ in entry.chunks):
+                damaged.append(path)
+    return [path.removeprefix("./") for path in damaged]
 
 
 def download(run: StoredRun, target: str, on_progress: Callable[[int], object]) -> tuple[int, list[str]]:
@@ -77,12 +96,12 @@ def download(run: StoredRun, target: str, on_progress: Callable[[int], object]) 
     A path outside of the run's working directory loses its first slash. If hosts have different files of one name,
     those of the later hosts go to ``host-N``.
     """
-    count, problems, seen = 0, list[str](), dict[str, OutputEntry]()
+    count, problems, seen = 0, list(run.damaged_lists), dict[str, OutputEntry]()
     for host, outputs in run.outputs.items():
         entries = {}
         for stored, entry in outputs.entries.items():
             first = seen.setdefault(path := stored.removeprefix(".").removeprefix("/"), entry)
-            is_same = (first.kind, first.chunks, first.target) == (entry.kind, entry.chunks, entry.target)
+            is_same = (first.kind, first.version) == (entry.kind, entry.version)
             if first is entry or not is_same:
                 entries[path if is_same else f"host-{host}/{path}"] = entry
         unpacker = Unpacker(Shelf(run.directory, host), urls.real(target), on_progress=on_progress)

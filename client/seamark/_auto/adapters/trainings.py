@@ -13,6 +13,7 @@ from torch import nn
 
 from seamark._auto.adapters import user_changes
 from seamark._auto.adapters.leaks import escape_leak
+from seamark._auto.adapters.one_name import rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
 from seamark._auto.hooks import compiling, loggers
 from seamark._auto.phases import stage_of_loop
@@ -81,6 +82,7 @@ class RecordedTraining(TrainerRecord):
     Args:
         loop: as in `TrainingStarted`; None for a trainer.
         since: when the script has entered the loop, if that was earlier.
+        trainer: the framework's object, if a trainer runs the loop.
     """
 
     def __init__(
@@ -92,9 +94,11 @@ class RecordedTraining(TrainerRecord):
         *,
         is_first: bool = False,
         since: float = 0.0,
+        trainer: object = None,
     ) -> None:
         self._script = script
         self._output = output
+        self._trainer = trainer
         self._since = since or time.time()
         record = script.record
         script.agree()
@@ -257,6 +261,8 @@ class RecordedTraining(TrainerRecord):
         if self._script.parent and self._is_of_parent and self.is_last_saved:
             user_changes.apply_changes(self._script.parent, state, saved, before, now)
             state.state.settings.first = self._first_settings
+            # A restored path, such as that of the best checkpoint, has to lead to this run's copy.
+            rename_in_script(self._script.inherited, [self._trainer])
         else:
             user_changes.name_kept_constants(state)
         if before:
@@ -327,7 +333,7 @@ class RecordedTraining(TrainerRecord):
         """
         first = self._script.record.absolute(saved.output)
         new = urls.real(self._output)
-        if new == first:
+        if new == urls.real(first):
             return True
         if names.with_stamps(new, names.STAMP.findall(first)) != first or not self._script.has_state:
             return False

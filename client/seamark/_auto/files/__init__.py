@@ -2,7 +2,10 @@
 
 policy        the pure table: (phase, kind of file, operation) -> action
 classifying   finds the kinds of a path, and asks the policy
+spelling      names each file by the path that the script spells
 journal       what the earlier attempts have written, and which of those files are outputs
+series        the paths that steps create after the record is full
+write_log     tells the sender of the outputs what the job's processes write
 outputs       records this process's writes, and takes the files back to a snapshot
 hiding        the outputs that repeated code must not see
 rerun         names the files that code with later weights writes
@@ -12,4 +15,5 @@ writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
 edits         finds the script's checkpoints that the user has named or deleted
 parent_files  copies the outputs of the run's parent before they are changed
+inheritance   copies them to the new folder of a run that starts from a parent
 """

@@ -1,7 +1,8 @@
 """The only code that deletes, truncates or overwrites a file of the script. It keeps what it takes away.
 
-Each *piece* that is taken away becomes a file in the run's directory, with a description in JSON. It is
-dropped when the run has written it again. What is left at the end goes beside its original, as ``NAME.before-step-N``.
+Each *piece* that is taken away becomes a file in the run's directory. It is dropped when the run has written it again.
+What is left at the end goes beside its original, as ``NAME.before-step-N``. Callers take away only what is provably
+the run's. Any other version of an output goes to `keep_both`.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ import contextlib
 import errno
 import glob
 import io
-import itertools
 import os
 import shutil
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -22,37 +23,19 @@ import msgspec
 
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._auto.record.pieces import IN_RUN, Piece, described_in, name_beside
 from seamark._base import files
 from seamark._base.environment import LOOPS_DIRECTORY
 from seamark._worker.connection.notices import some, tell_user
 
-IN_RUN, LOCAL = "aside", f"{DIRECTORY}.aside"
-"""The directory for pieces inside the run's directory, and the prefix of one that is used if that is not at hand."""
+LOCAL = f"{DIRECTORY}.aside"
+"""Begins the name of the directory for pieces if the run has no directory on this host."""
+OTHER_VERSION, STORED_VERSION = ".other-version", ".stored-version"
+"""The endings that `keep_both` gives to the file that it has found, and to the restored one."""
 EVENTS = ".tfevents."
 BLOCK = 1 << 20
 CREATE_TRIES = 10
 T = TypeVar("T")
-
-
-class Piece(msgspec.Struct, omit_defaults=True):
-    """Describes bytes that were taken from a file. It is a stored format.
-
-    Attributes:
-        path, kept: the original, and the file that has the bytes now, both as in the run's record.
-        start: the offset of the bytes in the original.
-        attempt: the job and its number of restarts.
-        step: the step from which the run has resumed.
-        is_waiting: whether a resume has yet to decide what becomes of the piece.
-    """
-
-    path: str
-    kept: str
-    rank: int
-    at: float
-    attempt: str
-    start: int = 0
-    step: int = 0
-    is_waiting: bool = False
 
 
 def is_written_again(taken: int, written: int) -> bool:
@@ -73,6 +56,8 @@ class Aside:
         self._cuts: dict[str, list[Piece]] = {}
         self.before_change: Callable[[str], object] = bool
         """Is told each file that is about to be moved, cut or overwritten."""
+        self.after_new_file: Callable[[str], object] = bool
+        """Is told each file that `put_beside` has created."""
 
     # --- taking away ---------------------------------------------------------------------------------------
 
@@ -140,9 +125,10 @@ class Aside:
 
     def put_beside(self, piece: Piece) -> str:
         """Moves a piece beside its original, and returns its new path."""
-        name = f"{self._record.absolute(piece.path)}.before-step-{self.step if piece.is_waiting else piece.step}"
-        choices = itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2)))
-        self._move_to(piece, path := next(itertools.filterfalse(os.path.lexists, choices)))
+        step = self.step if piece.is_waiting else piece.step
+        path = name_beside(self._record.absolute(piece.path), f".before-step-{step}")
+        self._move_to(piece, path)
+        self.after_new_file(path)
         return path
 
     def release(self, piece: Piece) -> None:
@@ -184,13 +170,18 @@ class Aside:
     def _directories(self) -> list[Path]:
         # A run in a bucket, or one that has not reached its training, has no directory on this host.
         local = f"{LOCAL}-{checksum(os.environ.get(LOOPS_DIRECTORY)):08x}"
-        return [*(Path(place, IN_RUN) for place in self._record.local_places), Path(self._record.absolute("."), local)]
+        working = self._record.absolute(".")
+        if not os.access(working, os.W_OK):
+            working = tempfile.gettempdir()
+            local += f"-{os.geteuid()}"
+        return [*(Path(place, IN_RUN) for place in self._record.local_places), Path(working, local)]
 
     def _new_piece(self, path: str, *, start: int = 0, is_waiting: bool = False, rank: int | None = None) -> Piece:
         directory = self._directories()[0]
         kept, original = map(self._record.portable, (str(directory / os.urandom(8).hex()), path))
         rank = self._record.rank if rank is None else rank
-        return Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting)
+        working = self._record.absolute(".")
+        return Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting, working)
 
     def _create(self, create: Callable[[], T]) -> T:
         """Calls ``create``, which makes a file in the pieces' directory. Any rank may remove that while it is empty."""
@@ -207,7 +198,7 @@ class Aside:
 
     def _describe(self, piece: Piece) -> None:
         known = self._descriptions(piece)
-        files.write(next(filter(Path.exists, known), known[0]), msgspec.json.encode(piece), sync="content")
+        files.write(next(filter(Path.exists, known), known[0]), piece.encoded(), sync="content")
 
     def _move(self, path: str, piece: Piece) -> None:
         # With the description first, a kill leaves no piece whose origin is unknown.
@@ -224,10 +215,8 @@ class Aside:
         self.drop(piece)
 
     def _pieces(self) -> Iterator[Piece]:
-        for path in [path for directory in self._directories() for path in sorted(directory.glob("*.json"))]:
-            with contextlib.suppress(OSError, msgspec.DecodeError):
-                if self.file_of(piece := msgspec.json.decode(path.read_bytes(), type=Piece)).exists():
-                    yield piece
+        found = [piece for directory in self._directories() for piece in described_in(directory)]
+        return (piece for piece in found if os.path.exists(self.file_of(piece)))
 
     def _written(self, piece: Piece) -> int:
         """Returns how many bytes have taken the place of a piece.
@@ -248,9 +237,40 @@ def fill(path: str, blocks: Iterable[bytes]) -> None:
         file.truncate()
 
 
+def fill_from(path: str, source: str, size: int | None = None) -> None:
+    """Like `fill`, with the first ``size`` bytes of the file ``source``. None stands for all."""
+    with open(source, "rb") as file:
+        end = os.fstat(file.fileno()).st_size if size is None else size
+        fill(path, (file.read(min(BLOCK, end - at)) for at in range(0, end, BLOCK)))
+
+
+def replace(path: str, restored: str) -> None:
+    """Gives the file ``restored`` the name of an earlier version of the same output."""
+    os.replace(restored, path)
+
+
+def keep_both(path: str, restored: str, *, gives_way: bool) -> str:
+    """Keeps the file ``restored``, and the one that has its name ``path``. Returns the second name.
+
+    Args:
+        gives_way: whether the file at ``path`` gets the second name. Otherwise it stays as it is.
+    """
+    second = name_beside(path, OTHER_VERSION if gives_way else STORED_VERSION)
+    if gives_way:
+        os.rename(path, second)
+    os.rename(restored, path if gives_way else second)
+    return os.path.basename(second)
+
+
+def remove_link(path: str) -> None:
+    """Deletes a symlink that Seamark has created."""
+    if os.path.islink(path):
+        os.unlink(path)
+
+
 def rename_damaged(path: Path) -> None:
     """Gives a file that can't be loaded a name under which no framework looks for it."""
-    path.rename(f"{path}.damaged")
+    path.rename(name_beside(str(path), ".damaged"))
 
 
 def discard(path: str) -> None:

@@ -14,7 +14,7 @@ DESTRUCTIVE = (Operation.WRITE, Operation.SAVE, Operation.REMOVE, Operation.RENA
 
 
 def decide(outputs: Outputs, operation: Operation, path: str) -> Action:
-    """Returns what the script's ``operation`` on the real path ``path`` does in the present phase."""
+    """Returns what the script's ``operation`` on ``path`` does in the present phase."""
     position = outputs.position
     is_of_kind = functools.partial(_is_of_kind, outputs, path)
     action = action_for(position.phase, is_of_kind, operation)
@@ -76,7 +76,7 @@ def _is_earlier_of_kind(outputs: Outputs, path: str, kind: FileKind) -> bool:
         case FileKind.UPDATED:
             return not outputs.script_resumes_itself and outputs.writers.updates.can_give_back(path)
         case FileKind.STATE_FOLDER:
-            return any(path in ancestors(state) for state in journal.state_directories)
+            return any(os.path.realpath(path) in ancestors(state) for state in journal.state_directories)
         case FileKind.RECENT:
             return journal.is_recent(path) and not outputs.is_fresh(path)
     return kind is FileKind.EARLIER

@@ -15,10 +15,10 @@ import math
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from seamark._auto.record.events import UPDATED, Event, Marked, Note, TrainingStarted, Wrote, only
-from seamark._auto.record.names import pattern_of
+from seamark._auto.record.names import STAMP, pattern_of
 
 NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.(lock|code/sources)$")
 OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
@@ -34,6 +34,12 @@ def ancestors(path: str) -> Iterator[str]:
     """The directories above an absolute path, the nearest first."""
     while path := path.rpartition(os.sep)[0]:
         yield path
+
+
+def outermost(paths: Iterable[str]) -> list[str]:
+    """Returns those of the absolute paths that are in none of the others."""
+    found = set(paths)
+    return sorted(path for path in found if found.isdisjoint(ancestors(path)))
 
 
 class Journal:
@@ -75,6 +81,11 @@ class Journal:
             # Setup code that found this file would load it, instead of taking the same path as the first time.
             if os.path.lexists(path):
                 self._note_change(path, self.first[path].stage + 1)
+
+    def add(self, path: str, event: Wrote) -> None:
+        """Adds a write of an earlier attempt that the record lacks."""
+        self.first.setdefault(path, event)
+        self._note_change(path, event.stage)
 
     def _note_change(self, path: str, stage: int) -> None:
         for each in (path, *ancestors(path)):
@@ -158,19 +169,26 @@ class Journal:
             new: the event for a path that does not exist.
             taken: the paths that this process has made again.
         """
+
+        def distance(path: str) -> tuple[bool, bool]:
+            # A spawned process may write its log before it knows its rank, but the log's name has that.
+            each = self.first[path]
+            return STAMP.sub("", each.path) != STAMP.sub("", new.path), each.rank != new.rank
+
         alike = [
             path
-            for path, each in sorted(self.first.items(), key=lambda item: item[1].rank != new.rank)
+            for path, each in self.first.items()
             if each.is_new and (each.kind, each.stage, each.pattern) == (new.kind, new.stage, new.pattern)
-            if (each.has_time and new.has_time) or (each.rank == new.rank and each.kind == "directory")
+            if (each.has_time and new.has_time) or each.rank == new.rank
         ]
-        path = next((path for path in alike if path not in taken), "")
+        path = min((path for path in alike if path not in taken), key=distance, default="")
         if not path or self._is_shared_day(path):
             return ""
         if new.has_time:
             return path
         # Several names that differ in a number are those of classes, shards or folds.
-        is_output = self.is_changed_after(path, new.stage) or (self.has_updated and self.is_note(path))
+        is_folder_of_notes = new.kind == "directory" and self.has_updated and self.is_note(path)
+        is_output = self.is_changed_after(path, new.stage) or is_folder_of_notes
         return path if len(alike) == 1 and new.stage == 0 and is_output else ""
 
     def _is_shared_day(self, path: str) -> bool:

@@ -21,7 +21,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
-from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill
+from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.record.events import Marked, RunRecord
@@ -216,7 +216,9 @@ class Logs:
         self, saved: Mapping[str, int], ends: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False
     ) -> None:
         """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
-        sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
+        sizes = {self._record.absolute(path): size for path, size in saved.items()}
+        doubled: list[str] = []
+        replaced: list[str] = []
         self._ends |= {self._record.absolute(path): end for path, end in ends.items()}
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
@@ -228,6 +230,10 @@ class Logs:
                         self._of_parent[path] = self._sizes[path] = sizes.get(path, 0)
                     continue
                 self._note_write(path)
+                if self._has_other_beginning(path, sizes.get(path)):
+                    replaced.append(path)
+                    self._measure(path)
+                    continue
                 try:
                     doubled += [path] * (not is_finished and not self._cut_back(path, sizes.get(path)))
                 except OSError:
@@ -236,12 +242,30 @@ class Logs:
         for path in list(self._open) if self._of_parent else ():
             self._continue_parent(path)
         self._spared.clear()
+        if replaced:
+            tell_user(
+                f"{some([*map(os.path.relpath, replaced)], ', ')} no longer begins with the lines that the run has "
+                "written, so the resume takes nothing out of it, and the new lines follow at its end"
+            )
         short = [path for path in doubled if _is_short(path, sizes.get(path, 0))]
         if unnamed := [path for path in short if path not in self.named_as_lost]:
             tell_user(f"the run resumes, but lines that it had written are missing from {some(unnamed, ', ')}")
         if doubled := [path for path in doubled if path not in short]:
-            rotated = ", as may the copies that rotation makes" * any(os.path.exists(f"{path}.1") for path in doubled)
+            rotated = ", as may the copies that rotation makes" * any(map(_is_rotated, doubled))
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
+
+    def _has_other_beginning(self, path: str, size: int | None) -> bool:
+        """Whether another writer has replaced the ``size`` bytes that a log had at the snapshot."""
+        if not size or path not in self._ends or _is_rotated(path):
+            return False
+        return os.path.getsize(path) >= size and _end_of(path, size) != self._ends[path]
+
+    def take_over(self, path: str) -> None:
+        """Continues behind the lines that a log has got from the run's parent."""
+        if (file := self._open.get(path)) and not file.closed:
+            file.seek(0, os.SEEK_END)
+        self._tails.before_write(path, os.path.getsize(path), 0)
+        self._changed.add(path)
 
     def _go_on(self, path: str) -> None:
         self._measure(path)
@@ -270,8 +294,7 @@ class Logs:
         copies = self._parent.copies_of(path) if self._parent.has_own_log(path) else []
         if copy := next((each for each in copies if _end_of(each, size) == self._ends[path]), ""):
             self._parent.before_write(path)
-            with open(copy, "rb") as file:
-                fill(path, (file.read(min(BLOCK, size - at)) for at in range(0, size, BLOCK)))
+            fill_from(path, copy, size)
         else:
             tell_user(f"{os.path.relpath(path)} is continued, but it no longer has the lines that the parent wrote")
 
@@ -282,7 +305,9 @@ class Logs:
         """
         if path.endswith((".csv", ".tsv")) and path in self._spared and path in self._open_paths():
             with open(path, "rb") as file:
-                if (header := file.readline()) and not NUMBER.search(header) and header not in file:
+                # A script that repeats its header does so early, and a log can have gigabytes.
+                header, *rows = file.readlines(BLOCK) or [b""]
+                if header and not NUMBER.search(header) and header not in rows:
                     self._headers[path] = header
 
     def start_over(self, *, is_from_start: bool) -> None:
@@ -419,6 +444,10 @@ def _is_short(path: str, size: int) -> bool:
     with contextlib.suppress(OSError):
         return os.path.getsize(path) < size and not glob.glob(f"{glob.escape(path)}.*")
     return False
+
+
+def _is_rotated(path: str) -> bool:
+    return os.path.exists(f"{path}.1")
 
 
 def _end_of(path: str, size: int) -> int | None:

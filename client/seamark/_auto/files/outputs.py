@@ -14,13 +14,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from seamark._auto.files import spelling
 from seamark._auto.files.aside import Aside, discard
 from seamark._auto.files.hiding import HiddenOutputs
 from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.rerun import Rerun
+from seamark._auto.files.series import Series
 from seamark._auto.files.versions import FirstReads, Seals
+from seamark._auto.files.write_log import Sighting, WriteLog
 from seamark._auto.files.writers.of_process import Writers
 from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, ScriptPosition, is_loop
 from seamark._auto.record import names
@@ -44,7 +47,7 @@ REMOVED_LATER = "removed after its loop"
 
 
 class Outputs:
-    """The files that this process writes, and those of the earlier attempts. All paths are real paths.
+    """The files that this process writes, and those of the earlier attempts. All paths are as `spelling` has them.
 
     Args:
         earlier: the events of the earlier attempts.
@@ -58,6 +61,7 @@ class Outputs:
         links: maps each new name that this process has symlinked to the earlier path.
         own_checkpoints: the run's outputs that the repeated code has loaded as checkpoints.
         before_write: is told each path that the script is about to make or write.
+        write_log: gets the paths that this process writes, if the outputs may travel.
     """
 
     def __init__(
@@ -73,11 +77,15 @@ class Outputs:
         self.position = position
         self.script_resumes_itself = script_resumes_itself
         self.started_at = time.time()
+        spelling.learn_from(earlier, record)
         self.journal = journal = Journal(earlier, record.absolute)
         self.hidden = HiddenOutputs(record, journal, position, self.is_fresh)
         self.aside = Aside(record)
         self.parent_files = ParentFiles(record, earlier, parent.at, parent.job) if parent else ParentFiles(record, [])
         self.aside.before_change = self.parent_files.before_write
+        self.aside.after_new_file = lambda path: self.write_log.add("wrote", path)
+        self.write_log = WriteLog()
+        self.series = Series(record, earlier, journal)
         self.logs = Logs(
             record, journal, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
@@ -135,6 +143,8 @@ class Outputs:
         saved: Metadata = {**self.writers.at_snapshot(), "logs": sizes, "log_ends": self.logs.ends()}
         if later := self.hidden.paths.difference(self.hidden.markers):
             saved["later_files"] = sorted(map(self._record.portable, later))
+        if latest := self.series.latest():
+            saved["latest_files"] = latest
         return saved
 
     def undo(self) -> None:
@@ -165,6 +175,8 @@ class Outputs:
         self._remove_again(snapshot_at)
         self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
+        later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
+        self.own_names.update(map(os.path.basename, later))
         self._hide_later_files(saved, snapshot_at or math.inf)
 
     def _hide_later_files(self, saved: Metadata, snapshot_at: float) -> None:
@@ -244,6 +256,12 @@ class Outputs:
         """Whether ``path`` is a symlink that Seamark created instead of the script's file or directory."""
         return path in self.links or (path in self.journal.first and self.journal.first[path].kind == "link")
 
+    def first_names(self) -> dict[str, str]:
+        """Maps the new names that the ranks have given to earlier outputs to the first names."""
+        events = only(Wrote, self._record.read()) if self.journal.first else []
+        links = (self._record.absolute(each.path) for each in events if each.kind == "link")
+        return {link: spelling.spelled(link) for link in links if os.path.islink(link)}
+
     def is_rotated_away(self, path: str) -> bool:
         """Whether a path is missing, and of a series that an earlier attempt has removed, not this process."""
         if path in self._removed or os.path.lexists(path):
@@ -298,6 +316,14 @@ class Outputs:
 
     # --- what the script has done --------------------------------------------------------------------------
 
+    def before_making_folder(self, path: str) -> None:
+        """Notes that the script is about to create the folder ``path``."""
+        self.prepare_write(path)
+        if self.is_link(path):
+            self.prepare_write(spelling.spelled(path))
+        elif not self.is_own(path) and os.path.isdir(path) and not self.is_fresh(path):
+            self.series.recall_folder(path)
+
     def make_again(self, path: str) -> None:
         """Notes that the script is about to create or write ``path``, which is then visible."""
         self.prepare_write(path)
@@ -335,6 +361,8 @@ class Outputs:
         if self.written.get(path) == stage or is_repeated:
             return
         if not self.is_own(path) and not self._count(path, kind):
+            if is_new and phase in IN_LOOP:
+                self.series.add(path, kind, stage)
             return
         self.written[path] = stage
         self.own_names.add(os.path.basename(path))
@@ -342,6 +370,13 @@ class Outputs:
             event = self._event(path, kind, is_new=is_new and path not in self._removed)
             event.is_renamed = is_renamed
             self._record.add(event)
+
+    def note_sighting(self, path: str, sighting: Sighting = "wrote") -> None:
+        """Adds a path to the write log. The setup code's own files are left to the record, which limits them."""
+        if self.position.stage or sighting in ("opened", "linked"):
+            self.write_log.add(sighting, path)
+        elif sighting == "made" and path in self.written:
+            self.write_log.add("made in setup", path)
 
     def _count(self, path: str, kind: Kind) -> bool:
         """Counts a new path, and returns True, unless the record has reached one of its limits."""
@@ -363,6 +398,7 @@ class Outputs:
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script removes, renames or replaces ``path``."""
+        self.write_log.forget(path)
         self.parent_files.before_removal(path)
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)

@@ -44,7 +44,8 @@ class ParentFiles:
     def has_own_log(self, path: str) -> bool:
         """Whether the parent has created or emptied a file, so that no other job has lines in it."""
         first = self._journal.first.get(path)
-        return first is not None and (first.is_new or path in self._journal.marks["log"])
+        marks = self._journal.marks
+        return first is not None and (first.is_new or path in marks["log"] or path in marks["events"])
 
     def copies_of(self, path: str) -> list[str]:
         """Returns the copies of ``path`` that any run with a parent has made."""

@@ -9,21 +9,20 @@ import contextlib
 import errno
 import functools
 import io
-import itertools
 import os
 import shutil
 import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Self
 
+from seamark._auto.files import spelling
 from seamark._auto.files.aside import discard
 from seamark._auto.files.classifying import decide
-from seamark._auto.files.journal import NO_OUTPUT
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.policy import Action, FileKind, Operation, action_for
 from seamark._auto.hooks import own_saves
+from seamark._auto.hooks.callers import note_unwatched, path_of_script
 from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
@@ -35,14 +34,6 @@ from seamark._worker.activity.steps import STEPS
 
 Original = Callable[..., Any]
 
-WITH_OWN_FILES = (
-    "tempfile", "filelock", "wandb", "mlflow", "huggingface_hub", "datasets", "triton", "numba", "torch._inductor",
-    "torch._dynamo", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic", "matplotlib.font_manager",
-    "importlib",
-)  # fmt: skip
-"""Modules whose file operations are not intercepted, because they keep caches or stores of their own."""
-WRAPPERS = ("save_unless_protected", "load_first_version")
-DEEPEST = 24
 HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
 
@@ -54,7 +45,7 @@ def install(run: ScriptRun) -> None:
     hooks: list[tuple[Any, str, Callable[..., Any]]] = [
         (io, "open", _open), (os, "open", _open_descriptor), (os, "mkdir", _make_directory), (os, "symlink", _symlink),
         (os, "remove", _remove), (os, "unlink", _remove), (os, "rmdir", _remove), (shutil, "rmtree", _remove),
-        (os, "rename", _rename), (os, "replace", _rename),
+        (os, "rename", _rename), (os, "replace", _rename), (os, "link", _link),
     ]  # fmt: skip
     if run.position.phase in REPLAY:
         hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
@@ -77,13 +68,15 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
             return save(*arguments, **named)
         if run.is_in_custom_loop:
             STEPS.note_save()
-        if path := path_of_script(run, given):
+        if path := path_of_script(run, given, writes=True):
             run.outputs.make_again(path)
             if decide(run.outputs, Operation.SAVE, path) is Action.DIVERT:
                 return None
             run.outputs.first_reads.before_change(path, is_in_place=True)
             run.outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
+            run.outputs.note_sighting(path)
             return own_saves.save_with_room(run, path, lambda: save(*arguments, **named))
+        note_unwatched(run, given)
         if isinstance(given, io.BufferedWriter) and (path := path_of_script(run, given.name)):
             own_saves.make_room(run, path)
         return save(*arguments, **named)
@@ -115,30 +108,6 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
         return load(*arguments, **named)
 
     patch(owner, name, load_first_version)
-
-
-def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True) -> str:
-    """Returns the real path of a hook's argument, or an empty string if the run ignores this call.
-
-    Call it directly from the hook, because it inspects the stack.
-    """
-    if not isinstance(given, str | os.PathLike) or not run.watches_files or not run.is_in_script:
-        return ""
-    is_direct = True
-    for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe(2)), DEEPEST):
-        module = str(frame.f_globals.get("__name__"))
-        if has_hooks(frame.f_code.co_filename):
-            break
-        is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name in WRAPPERS
-        if module.startswith(WITH_OWN_FILES) or (is_direct and module.startswith("seamark") and not is_wrapper):
-            return ""
-        is_direct &= is_wrapper or module.partition(".")[0] in sys.stdlib_module_names
-    with contextlib.suppress(OSError, ValueError):
-        parent, name = os.path.split(os.fsdecode(given).rstrip("/"))
-        path = os.path.normpath(os.path.join(os.path.realpath(parent), name))
-        if not NO_OUTPUT.search(path):
-            return os.path.realpath(path) if follows and os.path.islink(path) else path
-    return ""
 
 
 def _last_part(path: Any) -> str:
@@ -209,7 +178,7 @@ def _before_step_reads(outputs: Outputs, path: str) -> None:
 
 
 def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
-    """Returns what code outside of a training loop opens if it reads ``given``, whose real path is ``path``."""
+    """Returns what code outside of a training loop opens if it reads ``given``, which the run knows as ``path``."""
     outputs = run.outputs
     run.before_read(path)
     action = decide(outputs, Operation.READ, path)
@@ -221,7 +190,7 @@ def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
             outputs.add_input(path)
     elif path.endswith(CONFIGURATIONS) and os.path.isfile(path):
         with contextlib.suppress(OSError), io.FileIO(path) as file:
-            run.add_source(path, file.read(LARGEST_SOURCE))
+            run.add_source(os.path.realpath(path), file.read(LARGEST_SOURCE))
     if action is Action.READ_FIRST:
         return outputs.first_version(path) or given
     return given
@@ -233,10 +202,11 @@ def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
 def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
     outputs = run.outputs
     if sys._getframe(1).f_globals.get("__name__") == "numpy._core.memmap":
-        if "+" in mode and (path := path_of_script(run, file)):
+        if "+" in mode and (path := path_of_script(run, file, writes=True)):
             outputs.writers.before_update(path, "mapped", empties="w" in mode)
+            outputs.note_sighting(path, "opened")
     elif isinstance(mode, str) and "r" not in mode:
-        if "opener" not in named and len(more) <= 5 and (path := path_of_script(run, file)):
+        if "opener" not in named and len(more) <= 5 and (path := path_of_script(run, file, writes=True)):
             if ".tfevents." in path and not more:
                 # tensorboardX flushes every two minutes, so a kill would take the points of many finished steps.
                 named.setdefault("buffering", 0)
@@ -248,11 +218,14 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
             is_new = not os.path.lexists(writing.path)
             opened = open_file(opener=_appending) if action is Action.APPEND else open_file()
             outputs.add(writing.path, "text" if ".tfevents." in writing.path else writing.kind, is_new=is_new)
+            outputs.note_sighting(writing.path, "appended" if "a" in mode else "wrote")
             if writing.may_be_log:
                 outputs.logs.add_file(writing.path, writing.mode, opened, is_new=is_new)
             return opened
         outputs.writers.ignore(file)
+        note_unwatched(run, file)
     elif "+" in str(mode):
+        note_unwatched(run, file)
         if _last_part(file) in outputs.own_names and (path := path_of_script(run, file)):
             outputs.seals.before_write(path)
             outputs.writers.before_update(path, "reopened", empties=False)
@@ -323,10 +296,12 @@ def _appending(name: str, flags: int) -> int:
 def _open_descriptor(run: ScriptRun, original: Original, path: Any, flags: int, *more: Any, **named: Any) -> Any:
     outputs = run.outputs
     writes = flags & (os.O_CREAT | os.O_TRUNC) and not flags & os.O_APPEND and named.get("dir_fd") is None
-    real = path_of_script(run, path) if writes else ""
+    real = path_of_script(run, path, writes=True) if writes else ""
     if not real:
         if writes:
             outputs.writers.ignore(path)
+        if flags & os.O_ACCMODE != os.O_RDONLY and named.get("dir_fd") is None:
+            note_unwatched(run, path)
         return original(path, flags, *more, **named)
     if decide(outputs, Operation.LOOK, real) is Action.HIDE:
         flags &= ~os.O_EXCL
@@ -336,33 +311,36 @@ def _open_descriptor(run: ScriptRun, original: Original, path: Any, flags: int, 
     is_new = not os.path.lexists(real)
     descriptor = original(path, flags, *more, **named)
     outputs.add(real, "text", is_new=is_new)
+    outputs.note_sighting(real)
     outputs.writers.streams.note_descriptor(real)
     return descriptor
 
 
 def _make_directory(run: ScriptRun, original: Original, path: Any, *more: Any, **named: Any) -> None:
     outputs = run.outputs
-    real = path_of_script(run, path, follows=False) if named.get("dir_fd") is None else ""
+    is_plain = named.get("dir_fd") is None
+    real = path_of_script(run, path, follows=False, writes=True) if is_plain else ""
     if not real:
         original(path, *more, **named)
+        if is_plain:
+            note_unwatched(run, path, "made in setup")
         return
     if decide(outputs, Operation.CREATE, real) is Action.LINK and outputs.link_to_first(real, "directory"):
         return
-    outputs.prepare_write(real)
-    if outputs.is_link(real):
-        outputs.prepare_write(os.path.realpath(real))
+    outputs.before_making_folder(real)
     action = decide(outputs, Operation.MAKE_FOLDER, real)
     outputs.hidden.make_again(real)
     if outputs.is_link(real):
-        outputs.hidden.make_again(os.path.realpath(real))
+        outputs.hidden.make_again(spelling.spelled(real))
     if action is Action.PASS:
         original(path, *more, **named)
         outputs.add(real, "directory", is_new=True)
+        outputs.note_sighting(real, "made")
 
 
 def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any, **named: Any) -> None:
     outputs = run.outputs
-    path = path_of_script(run, dst, follows=False) if named.get("dir_fd") is None else ""
+    path = path_of_script(run, dst, follows=False, writes=True) if named.get("dir_fd") is None else ""
     if not path:
         original(src, dst, *more, **named)
         return
@@ -372,13 +350,20 @@ def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any,
     if action is Action.PASS:
         original(src, dst, *more, **named)
         outputs.add(path, "text", is_new=True)
+        outputs.note_sighting(path, "linked")
+
+
+def _link(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any) -> None:
+    original(src, dst, **named)
+    if named.get("dst_dir_fd") is None and (path := path_of_script(run, dst, follows=False, writes=True)):
+        run.outputs.note_sighting(path)
 
 
 def _remove(run: ScriptRun, original: Original, path: Any, *more: Any, **named: Any) -> None:
     outputs = run.outputs
     real = path_of_script(run, path, follows=False) if named.get("dir_fd") is None else ""
     if outputs.is_link(real):
-        path = real = os.path.realpath(real)
+        path = real = spelling.spelled(real)
     action = decide(outputs, Operation.REMOVE, real) if real else Action.PASS
     if action is Action.SET_ASIDE:
         outputs.writers.updates.set_aside(real)
@@ -393,12 +378,14 @@ def _remove(run: ScriptRun, original: Original, path: Any, *more: Any, **named: 
 def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any) -> None:
     outputs = run.outputs
     source = path_of_script(run, src, follows=False)
-    target = path_of_script(run, dst, follows=False)
+    target = path_of_script(run, dst, follows=False, writes=True)
     if named or not source or not target:
         original(src, dst, **named)
+        if not named:
+            note_unwatched(run, dst)
         return
     if outputs.is_link(source):
-        src = source = os.path.realpath(source)
+        src = source = spelling.spelled(source)
     outputs.make_again(target)
     is_new = not os.path.lexists(target)
     replaces_output = not is_new and target in outputs.journal.first
@@ -415,3 +402,7 @@ def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any
         outputs.before_leaving(path)
     original(src, dst)
     outputs.add(target, kind, is_new=is_new, is_renamed=True)
+    if os.path.islink(target):
+        outputs.note_sighting(target, "linked")
+    else:
+        outputs.note_sighting(target, "made" if kind == "directory" else "wrote")

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
 from seamark._auto.phases import IN_LOOP, REPLAY
@@ -191,7 +192,7 @@ def _patch_tensorboard(module: Any) -> None:
         run = current_run()
         # The phase comes first, because a step must not pay for resolving the path.
         if run and run.position.phase in REPLAY and run.has_state and event.HasField("summary"):
-            directory = os.path.realpath(writer.get_logdir())
+            directory = spelling.spelled(os.fspath(writer.get_logdir()))
             if decide(run.outputs, Operation.LOG_POINT, directory) is Action.SKIP:
                 return
         add(writer, event)
@@ -200,7 +201,8 @@ def _patch_tensorboard(module: Any) -> None:
         run = current_run()
         path = getattr(writer, "_file_name", "")
         if run and run.is_in_script and os.path.isfile(path):
-            run.outputs.logs.add_event_file(os.path.realpath(path), writer)
+            spelling.learn_from_write(path, run.record)
+            run.outputs.logs.add_event_file(spelling.spelled(path), writer)
 
     patch(kind, "add_event", add_event)
     after_call(kind, "__init__", follow)
@@ -213,7 +215,7 @@ def _name_partial_curves(reader: Any) -> None:
     path = getattr(reader, "path", "")
     if run is None or not run.is_in_script or not os.path.isfile(path):
         return
-    directory = os.path.dirname(os.path.realpath(path))
+    directory = os.path.dirname(spelling.spelled(os.fspath(path)))
     if any(os.path.dirname(each) == directory and os.path.exists(each) for each in run.outputs.journal.marks["events"]):
         tell_user(
             f"the script reads a single file of TensorBoard in {os.path.relpath(directory)}, where each restart has "

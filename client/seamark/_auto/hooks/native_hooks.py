@@ -1,13 +1,14 @@
-"""Tells `Writers` about the files that SQLite, h5py and pyarrow open, and often close before the next snapshot."""
+"""Tells the run about the files that SQLite, h5py and pyarrow open, and often close before the next snapshot."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from types import FrameType
 from typing import Any
 
-from seamark._auto.hooks.file_hooks import path_of_script
+from seamark._auto.hooks.callers import note_unwatched, path_of_script
 from seamark._auto.phases import IN_LOOP
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
@@ -30,10 +31,13 @@ def _patch_sqlite() -> None:
         # The database of a library, such as an Optuna study, also has other runs.
         is_file = _is_of_script(sys._getframe(1)) and not str(given).startswith((":memory:", "file:"))
         run = current_run()
-        if run and is_file and given and (path := path_of_script(run, given)):
+        if run and is_file and given and (path := path_of_script(run, given, writes=True)):
             run.outputs.writers.before_update(path, "database", empties=False)
+            run.outputs.note_sighting(path, "opened")
         elif run:
-            run.outputs.writers.ignore(str(given).partition("?")[0])
+            name = str(given).partition("?")[0]
+            run.outputs.writers.ignore(name)
+            note_unwatched(run, name.removeprefix("file:"))
         return original(*arguments, **named)
 
     patch(module, "connect", connect)
@@ -53,8 +57,13 @@ def _patch_h5py() -> None:
 
         def open_file(file: Any, name: Any, mode: Any = "r", *more: Any, **named: Any) -> None:
             run = current_run()
-            if run and mode not in ("r", None) and (path := path_of_script(run, name)):
+            if run and mode not in ("r", None) and (path := path_of_script(run, name, writes=True)):
                 run.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
+                # Many libraries open a dataset for writing, and never change it.
+                creates = run.position.stage and not os.path.lexists(path)
+                run.outputs.note_sighting(path, "wrote" if creates else "opened")
+            elif run and mode not in ("r", None):
+                note_unwatched(run, name)
             original(file, name, mode, *more, **named)
 
         patch(kind, "__init__", open_file)
@@ -65,10 +74,13 @@ def _patch_parquet() -> None:
 
     def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
         run = current_run()
-        if run and (path := path_of_script(run, where)):
+        if run and (path := path_of_script(run, where, writes=True)):
             run.outputs.parent_files.before_write(path)
+            run.outputs.note_sighting(path, "wrote" if run.position.stage else "opened")
             if run.position.phase in IN_LOOP:
                 run.outputs.writers.rewrites.before_write(path)
+        elif run:
+            note_unwatched(run, where)
         original(writer, where, *more, **named)
 
     patch(kind, "__init__", open_file)

@@ -51,6 +51,7 @@ def install_hooks() -> None:
     AfterImport("torch", loop_hooks.watch_torch).install()
     AfterImport("multiprocessing.process", watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
+    AfterImport("safetensors.numpy", _watch_safetensors_of_numpy).install()
     # DeepSpeed may be preloaded while torch is still hidden.
     AfterImport("deepspeed", AfterImport("torch", _watch_deepspeed).install).install()
     compiling.install()
@@ -70,6 +71,10 @@ def _watch_deepspeed() -> None:
 def _watch_safetensors() -> None:
     file_hooks.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
     file_hooks.watch_loads(sys.modules["safetensors.torch"], "load_file", "filename")
+
+
+def _watch_safetensors_of_numpy() -> None:
+    file_hooks.watch_saves(sys.modules["safetensors.numpy"], "save_file", "filename")
 
 
 def _at_exit(pid: int) -> None:

@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import Unsupported, reason_of
+from seamark._auto.adapters.one_name import rename_in_script
 from seamark._auto.loops import headers, time_stamps, unseen_updates
 from seamark._auto.loops.cursor import Cursor, does_not_fit_script, missed_inner_loop
 from seamark._auto.loops.discovery import Discovery
@@ -170,6 +171,8 @@ class Tracker:
                 # What only the header uses belongs to the loop's position. Stored states rely on that.
                 scopes.as_if_at(frame, headers.end_of_header(frame.f_code, frame.f_lasti)),
             ):
+                if level.key in self._run.saved_loops:
+                    rename_in_script(self._run.outputs.first_names())
                 level.start = Start(self._run, self._optimizers)
                 if time_stamps.put_back(self._run, level.start.baseline, level.key):
                     level.start = Start(self._run, self._optimizers)

@@ -15,7 +15,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from seamark._auto.record import finished, stored_records
+from seamark._auto.record import finished, pieces, stored_records
 from seamark._auto.record.events import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
 from seamark._auto.record.fingerprint import Sources
 from seamark._auto.record.names import DIRECTORY, OUTPUTS, absolute, checksum
@@ -25,7 +25,7 @@ from seamark._base.urls import is_url
 from seamark._objects import saves
 from seamark._objects.archive import CHUNKS, Archive
 from seamark._objects.locations import any_store, store_at
-from seamark._worker.connection.notices import tell_user
+from seamark._worker.connection.notices import some, tell_user
 
 LOCK = "lock"
 MOST_NEIGHBOURS = 50
@@ -143,6 +143,7 @@ def discard(path: str, record: RunRecord) -> None:
                 remove(state)
         if store_at(path):
             remove(path)
+        _rescue_pieces(path)
         for entry in Path(path).glob("*"):
             if entry.name not in (LOCK, ".seamark-unfinished"):
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
@@ -158,10 +159,16 @@ def remove(path: str) -> None:
             store.delete_folder(folder)
         stored_records.forget(path)
     elif os.path.basename(path).startswith(DIRECTORY):
+        _rescue_pieces(path)
         with contextlib.suppress(OSError):
             os.rename(path, removed := f"{path}.removed-{os.getpid()}")
             path = removed
         shutil.rmtree(path, ignore_errors=True)
+
+
+def _rescue_pieces(path: str) -> None:
+    if rescued := [*map(os.path.relpath, pieces.rescue(path))]:
+        tell_user(f"the deleted run had set these files of its script aside, and they stay: {some(rescued, ', ')}")
 
 
 def delete(path: str) -> None:

@@ -27,7 +27,10 @@ ADDRESS = re.compile(
 """An option of a launcher or script whose value is new in each allocation."""
 MONTH = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
 STAMP = re.compile(rf"(?:(?:{MONTH})[-_ ]?)?\d(?:[-_.:/ Thm]{{0,2}}(?:\d|{MONTH})){{5,}}")
-VARYING = re.compile(rf"(?<![a-z])[0-9a-f]{{6,}}|{MONTH}|[-_\d]")
+UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+VARYING = re.compile(rf"{UUID}|(?<![a-z])[0-9a-f]{{6,}}|{MONTH}|[-_\d]")
+ID = re.compile(rf"{UUID}|(?<![a-z0-9])[0-9a-f]{{8,}}(?![-_.:a-z0-9])|{STAMP.pattern}")
+"""A random ID or a timestamp in a name."""
 
 
 def checksum(text: object) -> int:
@@ -68,6 +71,11 @@ def with_stamps(text: str, stamps: Sequence[str]) -> str:
     """Replaces the timestamps in ``text`` with ``stamps``. Returns ``text`` unchanged if their counts differ."""
     parts = STAMP.split(text)
     return "".join(map("".join, zip(parts, [*stamps, ""], strict=True))) if len(parts) == len(stamps) + 1 else text
+
+
+def is_below(path: str, directory: str) -> bool:
+    """Whether ``path`` is ``directory``, or is in it."""
+    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
 def portable(path: str, roots: Mapping[str, str]) -> str:

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from seamark._auto.files.aside import remove_link
 from seamark._auto.files.edits import NAMED, Edits
+from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.phases import REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition
@@ -88,6 +90,7 @@ class ScriptRun:
         ending: stores what stays of the run when the script has ended.
         is_refused: whether the job was aborted before its script ran.
         parent: the run from whose checkpoint this one has started, if any.
+        inherited: maps the parent's folders and logs to this run's, once their files are copied.
         edits: compares the script and its configuration with those of earlier starts.
     """
 
@@ -108,6 +111,7 @@ class ScriptRun:
         self.travel: Travel | None = None
         self.ending = Ending()
         self.parent: Parent | None = None
+        self.inherited: dict[str, str] = {}
         self._from_parent: list[Event] | None = None
         """The events from the parent's record, until this run's record has them."""
         self._keeps_state = self._has_running_trainer = self._may_start_ranks = False
@@ -200,10 +204,11 @@ class ScriptRun:
         ):
             raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
-        self.travel = Travel(record, area, number) if number and os.environ.get(CHECKPOINT_DIR) else None
+        may_travel = number and os.environ.get(CHECKPOINT_DIR)
+        self.travel = Travel(record, area, number, self._argv) if may_travel else None
         states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
         if self.travel and any(note.name == TRAVELS for note in only(Note, earlier)):
-            self.travel.restore(self.directory, [states[each] for each in sorted(states)], self._argv)
+            self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
         inherited = self._inherit(events, number) if number else []
         if self.parent and not in_memory and not any(map(directory.saved_at, states.values())):
             self._restore_outputs_of(self.parent)
@@ -213,6 +218,7 @@ class ScriptRun:
         self.watches_files = number > 0
         if self.travel:
             self.outputs.before_write = self._restore_directory
+            self.outputs.write_log = self.travel.write_log
         if states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         if self.watches_files:
@@ -421,6 +427,8 @@ class ScriptRun:
         self._report(RunEvent.REPLAY_ENDED)
         if self.travel and not is_of_parent:
             self.travel.resume((number, step), saved, self.outputs)
+        if is_of_parent:
+            self.inherited, saved = inherit(self.outputs, self.record, saved)
         self.outputs.resume(saved, step, is_of_parent=is_of_parent)
 
     def start_over(self, *, is_protected: bool = True) -> None:
@@ -561,7 +569,7 @@ class ScriptRun:
         """Removes Seamark's symlinks, and the directories that the script created only to hold them."""
         for link in filter(os.path.islink, links):
             with contextlib.suppress(OSError):
-                os.unlink(link)
+                remove_link(link)
                 made = Journal(self.record.read(only_host=True), self.record.absolute).first
                 for parent in filter(made.__contains__, ancestors(link)):
                     os.rmdir(parent)

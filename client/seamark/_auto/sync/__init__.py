@@ -4,12 +4,19 @@ Only ``dispatch`` imports torch.
 
 lists          the stored format: each host's lists of outputs, and the chunks of their contents
 disks          what Linux knows: which disk a directory is on, and who writes a file
-selection      the rules for which files are the run's outputs, and the walk that finds them
+ownership      which paths are the run's, from evidence
+secret_files   which files may hold secrets
+places         the names and places from which nothing travels
+selection      finds the outputs on the disks, and the changed files that are none
 ledger         what a host knows of the outputs, in memory that outlives the ranks
+order          what a rank tells the processes that send its host's outputs
+survey         gathers the evidence for a selection, and names the files that stay behind
 sending        uploads what has changed, and publishes a list
 courier        the process that does so during training
 dispatch       has the courier send the outputs before a checkpoint is written
+comparing      which version of a stored output a file is
 unpacking      writes listed outputs below one directory, and nowhere else
+restoring      restores one list file by file, and keeps both versions where it is unsure
 arrival        restores the outputs before the script runs, and names those that are missing
 from_parent    restores the outputs of the run from which this one starts
 cache_entries  which files of Inductor's and Triton's caches travel

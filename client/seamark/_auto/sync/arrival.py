@@ -6,35 +6,29 @@ A host restores the lists of the host that had its index. If the job has fewer h
 from __future__ import annotations
 
 import contextlib
-import functools
-import math
 import os
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-from seamark._auto.record import directory
-from seamark._auto.sync import disks, lists, selection
-from seamark._auto.sync.ledger import CLOCK_TICK, Holdings, Ledger, Restored
-from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf, Visit
-from seamark._auto.sync.selection import is_below
-from seamark._auto.sync.sending import newest_moment, signature
-from seamark._auto.sync.unpacking import Claim, Unpacker
+from seamark._auto.record.names import is_below
+from seamark._auto.sync import disks, lists
+from seamark._auto.sync.ledger import Holdings, Ledger, Restored
+from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf
+from seamark._auto.sync.places import is_forbidden, may_hold_outputs
+from seamark._auto.sync.restoring import FileKnowledge, Restorer
+from seamark._auto.sync.sending import newest_moment
 from seamark._objects.chunks import DamagedObject
-from seamark._worker.connection.notices import print_line, some, tell_user
+from seamark._worker.connection.notices import some, tell_user
 from seamark.checkpointing.saving import writing
 
-CLOCK_SLACK = 2.0
-"""How many seconds the time that a store gives an object may be too early."""
-LINE_EVERY = 10.0
 
-
-def claim_of(visits: Sequence[Visit], root: str, disk: str, status: os.stat_result) -> Claim:
-    """Judges a file that differs from its entry. It is the run's if it has changed while a job ran on this disk."""
-    ends = [*(visit.began for visit in visits[1:]), math.inf]
-    for visit, end in zip(visits, ends, strict=False):
-        if visit.disks.get(root) == disk and visit.began - CLOCK_TICK <= status.st_ctime < end:
-            return "newer" if end == math.inf else "older"
-    return "foreign"
+def is_allowed(path: str, entry: OutputEntry, is_included: Callable[[str], bool] = lambda path: False) -> bool:
+    """Whether a listed path may be written. No list may bring a hook of git, unless the user has named that."""
+    parts = path.split("/")
+    for number, name in enumerate(parts):
+        is_folder = number + 1 < len(parts) or entry.kind == "directory"
+        if is_forbidden(name, is_folder=is_folder) and not is_included("/".join(parts[: number + 1])):
+            return False
+    return True
 
 
 def own_place(environ: Mapping[str, str]) -> tuple[int, int]:
@@ -48,11 +42,13 @@ def own_place(environ: Mapping[str, str]) -> tuple[int, int]:
 class Arrival:
     """Restores the outputs of the run in ``directory``, for a script that has started in ``working``.
 
-    A list may name any directory. So one outside of ``working`` is restored only when the user or the script names it.
+    A list may name any directory. So one outside of ``working``, or behind a symlink that leads out of it, is written
+    to only when the user or the script names it.
 
     Args:
-        included: the real paths that the user has added to the outputs.
-        adopt_tails: gets the ``tails`` of a list whose files are still on this host.
+        included: the paths that the user has added to the outputs.
+        adopt_tails: gets the ``tails`` of a list, if some of its files are on this host already.
+        job: the checksum by which lists name this job.
     """
 
     def __init__(
@@ -60,13 +56,20 @@ class Arrival:
         ledger: Ledger,
         directory: str,
         working: str,
+        knowledge: FileKnowledge | None = None,
         included: Collection[str] = (),
         adopt_tails: Callable[[list[str]], object] = bool,
+        job: int = 0,
     ) -> None:
+        self._ledger = ledger
+        self._directory = directory
+        self._working = working
+        self._knowledge = knowledge or FileKnowledge()
+        self._included = included
         self._adopt_tails = adopt_tails
-        self._ledger, self._directory, self._working, self._included = ledger, directory, working, included
-        self._restored, self._held = Restored(), Holdings(directory)
-        self._bytes, self._printed_at = 0, time.monotonic()
+        self._job = job
+        self._restored = Restored()
+        self._held = Holdings(directory)
 
     # --- restoring -----------------------------------------------------------------------------------------
 
@@ -75,7 +78,7 @@ class Arrival:
 
         Args:
             states: the state directory of each training loop.
-            named: the real paths on the script's command line.
+            named: the paths on the script's command line.
         """
         host, hosts = place = own_place(os.environ)
         with writing(), self._ledger.locked():
@@ -83,22 +86,17 @@ class Arrival:
             if (before := self._restored.place) == place:
                 return
             self._restored, self._held = Restored(place), self._ledger.holdings(self._directory)
-            moment, saved_at = newest_moment(states), max(map(directory.saved_at, states))
+            moment = newest_moment(states)
             chosen = lists.lists_for(self._directory, moment) if moment else {host: None}
-            named = [path for path in named if selection.may_hold_outputs(path, self._working)]
-            for other, name in chosen.items():
+            named = [path for path in named if may_hold_outputs(path, self._working)]
+            for other in chosen:
                 # The job may have lost or gained hosts since this one has begun.
                 if other % hosts == host and not (before and other % before[1] == before[0]):
-                    shelf = Shelf(self._directory, other)
-                    self._restore_list(shelf, self._later_own_list(shelf, name) or name, named, saved_at)
-            if self._restored.moments == [moment] and not (before or self._restored.missing or self._held.unsent):
+                    self._restore_shelf(Shelf(self._directory, other), moment, named)
+            is_whole = not (before or self._restored.missing or self._held.unsent)
+            if self._restored.moments == [moment] and is_whole:
                 self._held.sent = moment
             self._keep()
-
-    @property
-    def in_the_way(self) -> list[str]:
-        """The real paths of the outputs that were not restored, because other files have their names."""
-        return list(map(self._real, self._restored.in_the_way))
 
     def begin_without_outputs(self) -> None:
         """Notes that the run has no outputs that this host lacks, so that a restart restores nothing."""
@@ -116,124 +114,132 @@ class Arrival:
 
     def before_write(self, path: str) -> None:
         """Restores the directory ``path``, or the one that holds it, if that has waited for the script to name it."""
-        waiting = self._restored.waiting
-        for root in [each for each in (path, os.path.dirname(path)) if each in waiting] if waiting else ():
+        for root in [each for each in self._restored.waiting if self._is_named_by(path, each)]:
             with writing(), self._ledger.locked():
                 self._restored, self._held = self._ledger.restored(), self._ledger.holdings(self._directory)
                 if (host := self._restored.waiting.pop(root, None)) is not None:
                     inside = {each: self._held.absent.pop(each) for each in _inside(self._held.absent, root)}
                     self._held.absent_roots.remove(root)
-                    self._unpack(Shelf(self._directory, host), root, inside, self._held.visits)
+                    restorer = self._restorer(Shelf(self._directory, host), OutputList())
+                    restorer.write(root, restorer.compare(root, inside))
                     self._keep()
 
-    def _later_own_list(self, shelf: Shelf, name: ListName | None) -> ListName | None:
-        """Returns a later list if it was sent from this disk. The checkpoint's may be from the machine before."""
-        if name and (newest := max(shelf.names(), default=name)) != name:
-            with contextlib.suppress(DamagedObject):
-                outputs = shelf.read(newest)
-                inside = {
-                    root: {path: outputs.entries[path] for path in _inside(outputs.entries, root)}
-                    for root in outputs.roots
-                }
-                if inside and all(self._has_left_files(outputs, *each) for each in inside.items()):
-                    return newest
-        return None
+    def _is_named_by(self, path: str, root: str) -> bool:
+        if root.startswith("./"):
+            return is_below(path, self._real(root))
+        return root in (path, os.path.dirname(path))
 
-    def _restore_list(self, shelf: Shelf, name: ListName | None, named: Collection[str], saved_at: float) -> None:
-        held, restored = self._held, self._restored
-        try:
-            outputs = shelf.read(name) if name else None
-        except DamagedObject as error:
-            tell_user(f"{error}, and is not used")
-            outputs = None
-        if name is None or outputs is None:
-            restored.moments.append(None)
+    def _restore_shelf(self, shelf: Shelf, moment: Moment | None, named: Collection[str]) -> None:
+        names = shelf.names() if moment else []
+        name, outputs = self._read(shelf, names, moment)
+        if name is None:
+            self._restored.moments.append(None)
             return
-        held.visits, has_all = held.visits or outputs.visits, True
-        for root in outputs.roots:
-            inside, real = {path: outputs.entries[path] for path in _inside(outputs.entries, root)}, self._real(root)
-            is_outside = not f"{root}/".startswith("./")
-            is_fit = root == real and (self._is_included(real) or selection.may_hold_outputs(real, self._working))
-            if not (is_fit if is_outside else is_below(real, self._working)):
-                restored.missing += inside
-                has_all = False
-                continue
-            if self._has_left_files(outputs, root, inside):
-                # They are newer than the list, and the script may have removed some since.
-                held.unsent += [*inside, *_inside(outputs.missing, root)]
-                held.periods.append((outputs.at - CLOCK_TICK, saved_at + CLOCK_SLACK))
-                held.roots.append(root)
-                self._adopt_tails(outputs.tails)
-                continue
-            has_all = False
-            restored.missing += _inside(outputs.missing, root)
-            restored.roots.append(real)
-            if not is_outside or self._is_included(real) or any(is_below(real, each) for each in named):
-                self._unpack(shelf, root, inside, outputs.visits)
-            elif inside and root not in restored.waiting:
-                held.absent |= inside
-                held.absent_roots.append(root)
-                restored.waiting[root] = shelf.host
-        restored.moments += [name.moment] * (not has_all)
+        # A job may have written a later list, and no checkpoint for it.
+        newest = outputs if name == max(names) else self._read(shelf, names, None)[1]
+        restorer = self._restorer(shelf, outputs, newest, is_outdated=name.moment != moment)
+        at_home = [root for root in outputs.roots if self._is_at_home(newest, root)]
+        for root, inside in self._by_root(outputs).items():
+            is_at_home = any(is_below(root, each) for each in at_home)
+            if not is_at_home:
+                self._restored.roots.append(self._real(root))
+            self._restore_root(restorer, root, inside, named, is_at_home=is_at_home)
+        if restorer.has_found_files:
+            self._adopt_tails(newest.tails)
+        if not at_home or len(at_home) < len(outputs.roots):
+            self._restored.moments.append(name.moment)
+        for path in outputs.missing:
+            (self._held.unsent if restorer.is_as_left(path) else self._restored.missing).append(path)
+        self._restored.left_out += [path for path in outputs.left_out if not os.path.lexists(self._real(path))]
 
-    def _has_left_files(self, outputs: OutputList, root: str, inside: Mapping[str, OutputEntry]) -> bool:
-        """Whether the job that has written the list had this very directory, and its files are still there."""
-        disk = disks.disk_of(self._real(root))
-        if not outputs.visits or outputs.visits[-1].disks.get(root) != disk.identity:
-            return False
-        # Machines that are made from one image can have equal identities.
-        if files := [path for path, entry in inside.items() if entry.kind == "file"]:
-            return any(
-                os.path.lexists(real) and claim_of(outputs.visits, root, disk.identity, os.lstat(real)) != "foreign"
-                for real in map(self._real, files)
-            )
-        return disk.is_shared or outputs.boot == disks.boot_id()
+    def _read(self, shelf: Shelf, names: list[ListName], moment: Moment | None) -> tuple[ListName | None, OutputList]:
+        """Returns the list for ``moment``, or an earlier one if that is damaged."""
+        names = list(names)
+        while name := lists.list_for(names, moment):
+            try:
+                return name, shelf.read(name)
+            except DamagedObject as error:
+                names.remove(name)
+                if moment:
+                    self._restored.has_damaged_list = True
+                    tell_user(f"{error}. It is not used, and the contents that it may name stay stored")
+        return None, OutputList()
 
-    def _unpack(self, shelf: Shelf, root: str, inside: Mapping[str, OutputEntry], visits: Sequence[Visit]) -> None:
-        held, restored, prefix = self._held, self._restored, "./" if f"{root}/".startswith("./") else f"{root}/"
-        claim = functools.partial(claim_of, visits, root, disks.disk_of(self._real(root)).identity)
-        allowed = {path.removeprefix(prefix): entry for path, entry in inside.items() if self._is_allowed(path, prefix)}
-        base = os.path.realpath(self._real(prefix))
-        outcomes = Unpacker(shelf, base, claim, self._count).unpack(allowed)
-        held.roots.append(root)
+    def _restorer(
+        self, shelf: Shelf, outputs: OutputList, newest: OutputList | None = None, *, is_outdated: bool = False
+    ) -> Restorer:
+        results = self._held, self._restored
+        return Restorer(shelf, self._working, self._knowledge, *results, outputs, newest or outputs, is_outdated)
+
+    def _is_at_home(self, outputs: OutputList, root: str) -> bool:
+        """Whether this very job has written the list, and its directory has stayed while the host was replaced."""
+        is_of_job = bool(self._job) and outputs.job == self._job
+        return is_of_job and outputs.disks.get(root) == disks.disk_of(self._real(root)).identity
+
+    def _by_root(self, outputs: OutputList) -> dict[str, dict[str, OutputEntry]]:
+        """Groups the entries by the directories below which they are written. A symlink of the user's is one."""
+        groups: dict[str, dict[str, OutputEntry]] = {root: {} for root in outputs.roots if not root.startswith("./")}
+        outside = sorted(groups.keys() - {"."}, key=len, reverse=True)
+        roots: dict[str, str] = {".": "."}
+
+        def root_of(folder: str) -> str:
+            if folder not in roots:
+                entry = outputs.entries.get(folder)
+                is_users_link = os.path.islink(self._real(folder)) and not (entry and entry.kind == "link")
+                roots[folder] = folder if is_users_link else root_of(os.path.dirname(folder))
+            return roots[folder]
+
+        for path, entry in outputs.entries.items():
+            if path.startswith("./") and "/../" not in f"{path}/" and "//" not in path and "\0" not in path:
+                root = root_of(path if entry.kind == "directory" else os.path.dirname(path))
+            else:
+                root = next((each for each in outside if path.startswith(f"{each}/")), "")
+            if not root:
+                self._restored.missing.append(path)
+            elif root != path:
+                groups.setdefault(root, {})[path] = entry
+        return groups
+
+    def _restore_root(
+        self,
+        restorer: Restorer,
+        root: str,
+        inside: Mapping[str, OutputEntry],
+        named: Collection[str],
+        *,
+        is_at_home: bool,
+    ) -> None:
+        place = self._real(root)
+        is_fit = root.startswith(".") or (root == place and may_hold_outputs(place, self._working))
+        allowed = {}
         for path, entry in inside.items():
-            match outcomes.get(path.removeprefix(prefix), "refused"):
-                case "kept":
-                    held.unsent.append(path)
-                case "in the way":
-                    held.absent[path] = entry
-                    restored.in_the_way += [path] * (entry.kind != "directory")
-                case "refused" | "damaged":
-                    restored.missing.append(path)
-                case outcome:
-                    held.entries[path] = entry
-                    if outcome == "written" and entry.kind == "file":
-                        held.signatures[path] = signature(os.lstat(self._real(path)))
-                    if entry.kind == "file":
-                        restored.sizes[path] = entry.size
-                        restored.open += [path] * entry.is_open
-        if count := sum(outcome == "written" and allowed[path].kind == "file" for path, outcome in outcomes.items()):
-            print_line(f"restored {count:,} of the run's files in {base}, {self._bytes / 1e6:,.1f} MB")
-        self._bytes = 0
+            if (is_fit or self._is_included(path)) and is_allowed(path, entry, self._leads_to_included):
+                allowed[path] = entry
+            else:
+                # A later job may be allowed to restore it.
+                self._held.absent[path] = entry
+                self._restored.missing.append(path)
+        if is_fit:
+            self._held.roots.append(root)
+        elif inside:
+            self._held.absent_roots.append(root)
+        wanted = restorer.compare(root, allowed, is_at_home=is_at_home)
+        is_named = not is_fit or self._is_included(root) or any(is_below(place, each) for each in named)
+        if is_named or is_below(os.path.realpath(place), self._working):
+            restorer.write(root, wanted)
+        elif wanted:
+            self._held.absent |= {path: entry for path, (entry, _) in wanted.items()}
+            self._held.absent_roots.append(root)
+            self._restored.waiting[root] = restorer.host
 
-    def _is_allowed(self, path: str, prefix: str) -> bool:
-        parts = path.removeprefix(prefix).split("/")
-        forbidden = (
-            prefix + "/".join(parts[: at + 1]) for at, name in enumerate(parts) if selection.is_forbidden(name)
-        )
-        return all(any(is_below(each, self._real(name)) for each in self._included) for name in forbidden)
+    def _is_included(self, path: str) -> bool:
+        return any(is_below(self._real(path), each) for each in self._included)
 
-    def _is_included(self, real: str) -> bool:
-        return any(is_below(real, each) for each in self._included)
+    def _leads_to_included(self, path: str) -> bool:
+        return any(is_below(each, self._real(path)) for each in self._included)
 
     def _real(self, path: str) -> str:
         return os.path.normpath(os.path.join(self._working, path.replace("\0", "")))
-
-    def _count(self, size: int) -> None:
-        self._bytes += size
-        if time.monotonic() > self._printed_at + LINE_EVERY:
-            self._printed_at = time.monotonic()
-            print_line(f"restoring the run's files from {self._directory}: {self._bytes / 1e6:,.0f} MB so far")
 
     def _keep(self) -> None:
         self._ledger.keep(self._held)
@@ -253,7 +259,7 @@ class Arrival:
         """Takes restored logs back to the state at ``moment``, and names the outputs that don't fit that state.
 
         Args:
-            logs: the sizes of this rank's logs at that moment, by their real paths.
+            logs: the sizes of this rank's logs at that moment, by their paths.
             cut: takes a log back, given its path, its size at that moment and its restored size.
             may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
 
@@ -274,9 +280,8 @@ class Arrival:
                 if sizes.get(path, 0) > size:
                     cut(path, size, sizes[path])
             has_size = sizes.get(path, os.path.getsize(path) if os.path.isfile(path) else 0)
-            inside = (path.removeprefix(root) for root in restored.roots if is_below(path, root))
-            travels = any(not any(map(selection.is_forbidden, each.split("/"))) for each in inside)
-            short += [path] * (has_size < size and travels)
+            if has_size < size and any(is_below(path, root) for root in restored.roots):
+                short.append(path)
         torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
         for warning in self._warnings(restored, moment, short, torn):
             tell_user(warning)
@@ -288,14 +293,17 @@ class Arrival:
 
         resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's own"
         if None in restored.moments:
-            yield f"{resumes} without any file that its script has written on a lost machine: none was uploaded"
+            why = "their list is damaged" if restored.has_damaged_list else "none was uploaded"
+            yield f"{resumes} without any file that its script has written on a lost machine: {why}"
         elif (oldest := min(filter(None, restored.moments), default=moment)) < moment:
             loop = " of an earlier training loop" * (oldest[0] != moment[0])
             yield (
                 f"{resumes}, but its files are those of step {oldest[1]}{loop}: what the script has written or removed "
                 "in between was not uploaded"
             )
-        if lost := {*restored.missing, *short}:
+        if restored.left_out:
+            yield f"these files of the run were left out, and are not restored: {listed(restored.left_out)}"
+        if lost := set(map(self._real, (*restored.missing, *short))) - set(map(self._real, restored.left_out)):
             yield f"{resumes}, but these outputs were not stored in time, or can't be restored: {listed(lost)}"
         if torn:
             yield f"these outputs were being written when they were uploaded, and may be incomplete: {listed(torn)}"

@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
+from seamark._auto.files.series import CLOCK_TICK
 from seamark._auto.record.names import OUTPUTS
 from seamark._auto.sync import cache_entries, disks
 from seamark._auto.sync.cache_entries import Contents
-from seamark._auto.sync.ledger import CLOCK_TICK
 from seamark._auto.sync.lists import HOST, decoded, digest_of, encoded
 from seamark._base.job_settings import KEEP_COMPILE_CACHE
 from seamark._base.urls import is_url

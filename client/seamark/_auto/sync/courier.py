@@ -18,7 +18,8 @@ import msgspec
 
 from seamark._auto.sync import disks, lists
 from seamark._auto.sync.compile_cache import CompileCache
-from seamark._auto.sync.sending import OutputOrder, Sender
+from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.sending import Sender
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory, host_memory
 

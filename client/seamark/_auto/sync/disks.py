@@ -6,18 +6,21 @@ import contextlib
 import ctypes
 import os
 import re
-import socket
 import struct
+import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from seamark._base.disk_space import nearest_existing
 from seamark._base.environment import AUTO_RESUME
+from seamark._base.files import UNFINISHED
 from seamark._base.proc import stat_fields
 from seamark._objects.mount import DRIVERS
-from seamark._worker.host.host_memory import MEMFD_NAME
 
-NETWORK = re.compile(r"nfs|lustre|gpfs|beegfs|ceph|cifs|smb|gluster|wekafs|panfs|juicefs|sshfs|daos")
+NETWORK = re.compile(
+    r"nfs|lustre|gpfs|beegfs|ceph|cifs|smb|gluster|wekafs|panfs|juicefs|sshfs|daos|mfs|moosefs|lizardfs"
+)
 AT_FDCWD, STATX_BTIME, BTIME_OFFSET = -100, 0x800, 80
 
 
@@ -27,7 +30,7 @@ class Disk(NamedTuple):
     Attributes:
         mount: the mount point of its file system.
         is_shared: whether that is a network file system, which outlives the machine.
-        identity: stays the same after a reboot, and differs for a directory that was made again under the same name.
+        identity: is equal on the hosts that share the directory. For a local one, it holds only until the next boot.
     """
 
     mount: str
@@ -41,20 +44,37 @@ def mount_of(path: str, mounts: str) -> tuple[str, str]:
     for source, place, kind, *_ in (line.split(" ") for line in mounts.splitlines()):
         place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place).rstrip("/")
         if f"{path}/".startswith(f"{place}/") and len(place) >= len(found[0]):
-            is_shared = NETWORK.search(kind) or DRIVERS.search(source if kind == "fuse" else kind)
+            is_shared = (
+                NETWORK.search(kind) or source.startswith("mfs#") or DRIVERS.search(source if kind == "fuse" else kind)
+            )
             found = place, source if is_shared else ""
     return found
 
 
 def disk_of(directory: str) -> Disk:
     """Finds out where ``directory`` is, or would be if it were created."""
-    mounts, inode = "", 0
+    mounts, device, inode = "", 0, 0
     with contextlib.suppress(OSError):
         mounts = os.fsdecode(Path("/proc/self/mounts").read_bytes())
     mount, source = mount_of(os.path.realpath(nearest_existing(directory)), mounts)
     with contextlib.suppress(OSError):
-        inode = os.stat(directory).st_ino
-    return Disk(mount, bool(source), f"{source or socket.gethostname()} {inode} {_birth(directory)}")
+        status = os.stat(directory)
+        device, inode = status.st_dev, status.st_ino
+    # Containers from one image have equal inodes, but their own devices.
+    return Disk(mount, bool(source), f"{source or f'{boot_id()} {device}'} {inode} {_birth(directory)}")
+
+
+def clock_leads(directories: Iterable[str]) -> dict[int, float]:
+    """Returns by how many seconds the clock of each directory's file server is ahead of this host's, by device."""
+    leads = {}
+    for directory in (each for each in directories if disk_of(each).is_shared):
+        path = os.path.join(directory, UNFINISHED + os.urandom(8).hex())
+        with contextlib.suppress(OSError):
+            with open(path, "xb") as file:
+                status = os.fstat(file.fileno())
+                leads[status.st_dev] = status.st_mtime - time.time()
+            os.unlink(path)
+    return leads
 
 
 def boot_id() -> str:
@@ -77,17 +97,15 @@ class HostWriters(NamedTuple):
 
     Attributes:
         own, others: those of the job's processes, and those of all other processes.
-        other_jobs: the working directories of the processes of other Seamark jobs.
     """
 
     own: set[str]
     others: set[str]
-    other_jobs: set[str]
 
 
 def writers(seed: str, keeper: int) -> HostWriters:
     """Looks at all processes. The job's are those below ``keeper``, and those that have ``seed`` in `AUTO_RESUME`."""
-    found, seeds = HostWriters(set(), set(), set()), {0: b"", keeper: seed.encode()}
+    found, seeds = HostWriters(set(), set()), {0: b"", keeper: seed.encode()}
 
     def seed_of(pid: int) -> bytes:
         if pid not in seeds:
@@ -102,9 +120,6 @@ def writers(seed: str, keeper: int) -> HostWriters:
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         if paths := _written_by(pid):
             (found.own if seed_of(pid) == seed.encode() else found.others).update(paths)
-            if seed_of(pid) not in (b"", seed.encode()) and any(MEMFD_NAME in path for path in paths):
-                with contextlib.suppress(OSError):
-                    found.other_jobs.add(os.readlink(f"/proc/{pid}/cwd"))
     return found
 
 

@@ -46,6 +46,8 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     told = [(other, identities) for other, identities, *_ in answers]
     hosts = list(dict.fromkeys(other for other, _ in told))
     travel.is_on = order.sends_outputs = any(identities for _, identities in told)
+    if not travel.is_on:
+        travel.write_log.area = None
     travel.local_ranks = [rank for rank, (other, _) in enumerate(told) if other == host]
     if not travel.is_on and not any(sends_cache for *_, sends_cache in answers):
         return False
@@ -70,7 +72,7 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
 def _shared_identity(path: str) -> str:
     """Returns a text that is equal on the hosts that share a directory."""
     disk = disks.disk_of(path)
-    return disk.identity if disk.is_shared else f"{disks.boot_id()} {disk.identity} {path}"
+    return disk.identity if disk.is_shared else f"{disk.identity} {path}"
 
 
 class Dispatch:
@@ -84,7 +86,7 @@ class Dispatch:
         """Returns when this host's outputs are stored, or the user has been told why they are not."""
         if not self.leads or self._travel.has_ended:
             return
-        self._travel.note_caches()
+        self._travel.note_environment()
         try:
             connection = _couriers[0][1] if _couriers else _start_courier(self._travel)
             connection.sendall(json.dumps([msgspec.to_builtins(self._travel.order), step, hurries]).encode() + b"\n")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from seamark._auto.sync import lists, selection
-from seamark._auto.sync.arrival import own_place
+from seamark._auto.sync import lists
+from seamark._auto.sync.arrival import is_allowed, own_place
 from seamark._auto.sync.lists import Shelf
 from seamark._auto.sync.unpacking import Unpacker
 from seamark._base import urls
@@ -33,7 +33,7 @@ def restore_outputs_of(parent: str, working: str) -> list[str]:
             wanted = {
                 path.removeprefix("./"): each
                 for path, each in absent.items()
-                if path.startswith("./") and not any(map(selection.is_forbidden, path.split("/")))
+                if path.startswith("./") and is_allowed(path, each)
             }
             outcomes = Unpacker(shelf, working).unpack(wanted)
             files = [path.removeprefix("./") for path, each in absent.items() if each.kind == "file"]

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from seamark._auto.sync.lists import Moment, OutputEntry, Visit, decoded, encoded
+from seamark._auto.files.series import CLOCK_TICK
+from seamark._auto.files.write_log import WriteLog
+from seamark._auto.sync.lists import Moment, OutputEntry, decoded, encoded
+from seamark._auto.sync.ownership import Sightings
 from seamark._auto.sync.selection import Period
 from seamark._worker.host.host_memory import HostMemory
-
-CLOCK_TICK = 0.02
-"""How many seconds the time of a file may lag behind the clock."""
 
 
 class Holdings(msgspec.Struct):
@@ -27,7 +27,9 @@ class Holdings(msgspec.Struct):
         absent: the outputs that were not restored, and stay in the lists.
         roots, absent_roots: the directories that are searched for outputs, and those that were not restored.
         foreign: the files that processes outside of the job were seen writing.
-        periods: when earlier jobs wrote outputs to this disk that they have not sent.
+        secrets: the files in which a secret was found.
+        unsure: the files whose times can't show a write that came right after they were read.
+        told, notes: the patterns of the files that were named as staying behind, and the number of such notes.
         sent: the moment of the last complete list.
     """
 
@@ -39,8 +41,11 @@ class Holdings(msgspec.Struct):
     roots: list[str] = []
     absent_roots: list[str] = []
     foreign: set[str] = set()
-    periods: list[Period] = []
-    visits: list[Visit] = []
+    secrets: set[str] = set()
+    unsure: set[str] = set()
+    sightings: Sightings = msgspec.field(default_factory=Sightings)
+    told: set[int] = set()
+    notes: int = 0
     sent: Moment | None = None
 
 
@@ -50,10 +55,12 @@ class Restored(msgspec.Struct):
     Attributes:
         place: the host's index and the number of hosts for which they were restored.
         moments: the moment of each restored list; None for a host that had none.
-        roots: the real paths of the directories in which the last job has not left its files.
+        roots: the directories whose files were compared with a list.
         waiting: the directories that the script has not named yet, each with the host whose list has it.
         sizes: the size of each restored file.
-        missing, open, in_the_way: the files that were not stored, were being written, and were not replaced.
+        missing, open, left_out: the files that were not stored, were being written, and were not meant to travel.
+        in_the_way: the outputs whose names other files have.
+        has_damaged_list: whether a list could not be read.
         resumed_at: the moment of the first state that was restored afterwards.
     """
 
@@ -64,7 +71,9 @@ class Restored(msgspec.Struct):
     sizes: dict[str, int] = {}
     missing: list[str] = []
     open: list[str] = []
+    left_out: list[str] = []
     in_the_way: list[str] = []
+    has_damaged_list: bool = False
     resumed_at: Moment | None = None
 
 
@@ -84,6 +93,7 @@ class Ledger:
         self.memory = memory
         names = ("held", "restored", "times")
         self._holdings, self._restored, self._times = (memory.area(f"outputs {name} {number}") for name in names)
+        self.write_log = WriteLog(memory.area(f"outputs written {number}"))
 
     @property
     def descriptor(self) -> int:

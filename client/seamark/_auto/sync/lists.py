@@ -8,6 +8,7 @@ A list is written after its chunks, and deleted before them.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import re
 import zlib
@@ -40,6 +41,10 @@ class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tr
         chunks: the checksums of the file's consecutive pieces of `CHUNK_BYTES`.
         target: what a symlink points to.
         is_open: whether the file was still being written when it was read.
+        inode: is equal in the hard links of one file, and empty if it has no other.
+        is_sparse: whether the file has holes.
+        earlier: the `version` that each earlier machine of the run had last, the oldest first.
+        is_own: whether there was evidence that the path is the run's. Release 0.6.0 has stored any changed file.
     """
 
     kind: Literal["file", "directory", "link"]
@@ -49,35 +54,42 @@ class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tr
     chunks: tuple[str, ...] = ()
     target: str = ""
     is_open: bool = False
+    inode: str = ""
+    is_sparse: bool = False
+    earlier: tuple[str, ...] = ()
+    is_own: bool = False
 
-
-class Visit(msgspec.Struct, array_like=True, frozen=True):
-    """A job's stay on a machine: when it began, and the ``Disk.identity`` of each directory with outputs."""
-
-    began: float
-    disks: dict[str, str]
+    @property
+    def version(self) -> str:
+        """A text that stands for the content: a file's size and checksum, or a symlink's target."""
+        if self.kind == "link":
+            return f"-> {self.target}"
+        return f"{self.size} {digest_of(''.join(self.chunks).encode())}"
 
 
 class OutputList(msgspec.Struct):
     """The outputs of one host. A path below the working directory begins with ``./``, and any other is absolute.
 
     Attributes:
-        at: when the host looked for its outputs.
-        boot: the boot id of its kernel.
+        at: when the list was written.
         roots: the directories that hold the entries.
         missing: the files whose present contents are not stored. Their entries, if any, have earlier contents.
-        visits: the latest jobs of the run, oldest first.
         tails: which bytes the run has appended to its logs, from ``Tails.export``.
+        job, disks: a checksum of the job that has written the list, and the ``Disk.identity`` of each root.
+        left: the size and the time of each file that is newer on the host's disk than its entry.
+        left_out: the files of the run that don't travel, such as possible secrets.
     """
 
     format: int = 1
     at: float = 0.0
-    boot: str = ""
     roots: list[str] = []
     entries: dict[str, OutputEntry] = {}
     missing: list[str] = []
-    visits: list[Visit] = []
     tails: list[str] = []
+    job: int = 0
+    disks: dict[str, str] = {}
+    left: dict[str, str] = {}
+    left_out: list[str] = []
 
     @property
     def chunks(self) -> set[str]:
@@ -113,6 +125,12 @@ def digest_of(data: bytes | bytearray | memoryview) -> str:
     return xxhash.xxh3_128_hexdigest(data)
 
 
+@functools.cache
+def zeros_digest() -> str:
+    """Returns the name of a whole chunk of zeros, such as the holes of a sparse file have."""
+    return digest_of(bytes(CHUNK_BYTES))
+
+
 def encoded(value: msgspec.Struct) -> bytes:
     """Serializes a structure. Unlike msgspec, the json module accepts file names that are not valid UTF-8."""
     return json.dumps(msgspec.to_builtins(value), separators=(",", ":")).encode()
@@ -145,6 +163,15 @@ class Shelf:
         if found.format != 1:
             raise StoreError(f"{self.store.location}/{name} has format {found.format}: upgrade Seamark to read it")
         return found
+
+    def is_intact(self) -> bool:
+        """Whether all lists can be read."""
+        try:
+            for name in self.names():
+                self.read(name)
+        except DamagedObject:
+            return False
+        return True
 
     def write(self, name: ListName, outputs: OutputList) -> None:
         """Publishes a list, whose chunks have been stored."""

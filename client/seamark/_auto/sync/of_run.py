@@ -10,24 +10,27 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from seamark._auto.files.journal import Journal
+from seamark._auto.files import spelling
+from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.logs import Tails
 from seamark._auto.files.outputs import Outputs
+from seamark._auto.files.write_log import WriteLog
 from seamark._auto.files.writers.databases import COMPANIONS
 from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
-from seamark._auto.record.events import RunRecord, Writing, Wrote, only
-from seamark._auto.sync import compile_cache
+from seamark._auto.record.events import Event, RunRecord, Writing, Wrote, only
+from seamark._auto.record.names import checksum
+from seamark._auto.sync import compile_cache, secret_files
 from seamark._auto.sync.arrival import Arrival
 from seamark._auto.sync.ledger import Ledger
 from seamark._auto.sync.lists import Moment
-from seamark._auto.sync.sending import OutputOrder, Sender
+from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.restoring import FileKnowledge
+from seamark._auto.sync.sending import Sender
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
-from seamark._base.exceptions import RestartAbort
-from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
+from seamark._base.job_settings import COPY_CHANGED_FILES, COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
 from seamark._torch.compilers import named_caches
-from seamark._worker.connection.notices import some
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
 
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 TRAVELS = "outputs travel"
 """The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
 OF_THE_SYSTEM = ["/etc", "/home", "/opt", "/root", "/run", "/tmp", "/usr", "/var"]
-"""What is not searched for outputs if the working directory is the root, as in many containers."""
+"""Where no changed file counts as an output if the working directory is the root, as in many containers."""
 
 
 class Travel:
@@ -46,6 +49,7 @@ class Travel:
     Args:
         area: the name of the record's area in the job's memory.
         number: the number of this process's set of ranks.
+        command: the script and its arguments.
 
     Attributes:
         order: what the sender needs to know. It is complete once a training loop has begun.
@@ -56,10 +60,10 @@ class Travel:
         compile_cache: the host's compile cache, if that travels.
     """
 
-    def __init__(self, record: RunRecord, area: str, number: int) -> None:
+    def __init__(self, record: RunRecord, area: str, number: int, command: Sequence[str]) -> None:
+        self._command = command
         self._record, working = record, record.roots["."]
         self._arrival: Arrival | None = None
-        self._allowed: set[str] = set()
         self.is_on = self.has_ended = False
         self.description = ""
         self.local_ranks: list[int] = []
@@ -69,10 +73,14 @@ class Travel:
         self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(COPY_OUTPUTS.read())
         self.order.environ = {LOOPS_DIRECTORY: os.environ.get(LOOPS_DIRECTORY, "")}
         self.order.excluded = EXCLUDE_OUTPUTS.read()
-        self.order.included = [self._real(path) for path in INCLUDE_OUTPUTS.read()]
+        self.order.included = [self._named(path) for path in INCLUDE_OUTPUTS.read()]
+        self.order.takes_strays = COPY_CHANGED_FILES.read()
+        self.order.script_folder = os.path.dirname(self._real(command[0]))
+        self.order.job_checksum = checksum(record.job)
         of_job = [*filter(None, os.environ.get(JOB_FILES, "").split(os.pathsep)), "/proc/self/fd/1", "/proc/self/fd/2"]
         self.order.foreign = [*map(self._real, of_job)]
-        self.order.foreign += OF_THE_SYSTEM * (working == "/")
+        if working == "/" and self.order.takes_strays:
+            self.order.foreign += OF_THE_SYSTEM
         if not launched.is_below_launcher():
             self.order.keeper = os.getppid()
         self._is_wanted = COPY_OUTPUTS.read() is not False
@@ -80,18 +88,26 @@ class Travel:
         self.compile_cache = compile_cache.CompileCache(self.ledger.memory, number) if keeps else None
 
     @property
+    def write_log(self) -> WriteLog:
+        """The log to which this process adds the paths that it writes."""
+        return self.ledger.write_log if self._is_wanted else WriteLog()
+
+    @property
     def has_arrived(self) -> bool:
         """Whether outputs were looked for, so that `resume` names what is missing."""
         return self._arrival is not None
 
-    def restore(self, directory: str, states: Sequence[str], command: Sequence[str]) -> None:
+    def restore(self, directory: str, states: Sequence[str], earlier: list[Event]) -> None:
         """Restores the outputs of the run in ``directory``. ``states`` has each training's state directory."""
         if self._is_wanted and states:
+            order = self.order
+            knowledge = knowledge_in(earlier, self._record)
             adopt = Tails(self._record).adopt
-            self._arrival = Arrival(self.ledger, directory, self.order.working, self.order.included, adopt)
-            words = (word.rpartition("=")[2] for word in command[1:])
-            self._arrival.restore(states, [self._real(word) for word in words if "/" in word])
-            self._refuse_other_files()
+            self._arrival = Arrival(
+                self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum
+            )
+            words = (word.rpartition("=")[2] for word in self._command[1:])
+            self._arrival.restore(states, [os.path.abspath(word) for word in words if word and "\0" not in word])
 
     def step_of_files(self, training: int) -> int | None:
         """Returns the step of the files that this host, as one of several, has restored and not yet trained with."""
@@ -111,24 +127,6 @@ class Travel:
         """Restores an output directory outside of the working directory, when the script first writes to it."""
         if self._arrival:
             self._arrival.before_write(path)
-            self._refuse_other_files()
-
-    def _refuse_other_files(self) -> None:
-        """Raises RestartAbort if another file has the name of a log or database that the resumed run would continue."""
-        assert self._arrival is not None
-        if not (paths := [path for path in self._arrival.in_the_way if path not in self._allowed]):
-            return
-        self._allowed.update(paths)
-        journal = Journal(events := self._record.read(), self._record.absolute)
-        # A file that was older than the run may be part of each machine's image.
-        made = {path for path, each in journal.first.items() if each.is_new and each.kind == "text"}
-        continued = {path for path in made if journal.is_changed_after(path, 0)}
-        continued |= {self._record.absolute(each.path) for each in only(Writing, events) if each.is_own}
-        if taken := sorted(map(os.path.relpath, continued.intersection(paths))):
-            raise RestartAbort(
-                f"other files have the names of the run's {some(taken, ', ')}, and the resumed script would change "
-                "them. To resume the run, move them away. To start again, use --from-scratch"
-            )
 
     def begin_training(self, directory: str, output: str, since: float) -> list[str]:
         """Notes a training loop of the run in ``directory``, and returns the directories whose outputs travel.
@@ -140,18 +138,21 @@ class Travel:
         self.order.directory = directory
         if not self._is_wanted:
             return []
-        self.note_caches()
+        self.note_environment()
         if output and not is_url(output):
-            self.order.own.append(self._real(output))
-            self.before_write(self._real(output))
+            self.order.named.append(folder := self._named(output, os.getcwd()))
+            self.before_write(folder)
         self.ledger.mark(int(self._record.restarts), since, trains=True)
         if self._arrival is None:
             Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
-        return self.order.directories(Journal(self._record.read(only_host=True), self._record.absolute))
+        places = self.order.places(Journal(self._record.read(only_host=True), self._record.absolute))
+        return [path for path, travels in places.items() if travels]
 
-    def note_caches(self) -> None:
-        """Notes where the compilers' caches are now. They are no outputs, even if they are in the working directory."""
-        self.order.caches = sorted({*self.order.caches, *named_caches().values()})
+    def note_environment(self) -> None:
+        """Notes the secrets and the compilers' caches that the variables name now, which the script may have set."""
+        order = self.order
+        order.caches = sorted({*order.caches, *named_caches().values()})
+        order.secrets = sorted({*order.secrets, *secret_files.values_in(dict(os.environ), self._command)})
 
     def start_over(self) -> None:
         """Notes that the run has no state of its own."""
@@ -191,9 +192,38 @@ class Travel:
 
     def send_final(self, step: int) -> list[str]:
         """Sends the outputs of the finished script, and returns warnings. Raises an OSError if that fails."""
-        return Sender(self.ledger.memory).send(self.order, step, is_final=True) if self.is_on else []
+        if not self.is_on:
+            return []
+        self.note_environment()
+        return Sender(self.ledger.memory).send(self.order, step, is_final=True)
+
+    def _named(self, path: str, start: str = "") -> str:
+        """Returns the path by which the run knows a folder that the user has named."""
+        given = os.path.join(start or self.order.working, os.path.expanduser(path))
+        with contextlib.suppress(ValueError):
+            spelling.learn_from_write(given, self._record)
+            return spelling.spelled(given)
+        return given
 
     def _real(self, path: str) -> str:
         with contextlib.suppress(ValueError):
             return os.path.realpath(os.path.join(self._record.roots["."], os.path.expanduser(path)))
         return path
+
+
+def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:
+    """Returns what the events of a run's earlier attempts say about its files."""
+    journal = Journal(earlier, record.absolute)
+    updated = {record.absolute(each.path) for each in only(Writing, earlier) if each.is_own or each.is_new}
+
+    def is_log(path: str) -> bool:
+        first = journal.first.get(path)
+        return journal.is_log(path) or (first is not None and first.kind == "text" and not path.endswith(".json"))
+
+    def is_exclusive(path: str) -> bool:
+        is_made = any(each.is_new for each in map(journal.first.get, (path, *ancestors(path))) if each)
+        first = journal.first.get(path)
+        is_rewritten = first is not None and (first.kind != "text" or path in journal.marks["log"])
+        return is_made or is_rewritten or path in updated
+
+    return FileKnowledge(is_log, is_exclusive)

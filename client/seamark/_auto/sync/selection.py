@@ -1,198 +1,304 @@
-"""Decides which files are the run's outputs.
+"""Finds a host's outputs on its disks, and the changed files that are none.
 
-The journal knows only some of the writes that go through Python. Any other file is an output if it has changed after
-the setup code, unless its name, its place or its writer says that it is not the run's. What the setup code alone has
-written is an input, which the setup code makes again on another machine.
+It looks at each path for which `Ownership` has evidence, and at all in the output folders. Anywhere else it looks only
+at a limited number of entries, so that a checkpoint costs the same beside a dataset of any size.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fnmatch
+import itertools
 import os
 import re
 import stat
-import tempfile
-from collections.abc import Collection, Iterable, Iterator, Sequence
+import sys
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from seamark._auto.files.journal import Journal, ancestors
-from seamark._auto.record.names import DIRECTORY
-from seamark._auto.sync.cache_entries import is_of_compiler
+from seamark._auto.files.journal import ancestors, outermost
+from seamark._auto.record.names import DIRECTORY, is_below
+from seamark._auto.sync.ownership import Ownership
+from seamark._auto.sync.places import Barrier, Barriers, is_broad
 
-NEVER = re.compile(
-    r"[_.]seamark.*|\.(git|hg|svn|cache|nfs\w+)|__pycache__|node_modules|(site|dist)-packages|torchinductor_.*"
-    r"|.*\.(lock|code)|core\.\d+",
-    re.DOTALL,
-)
-SECRETS = re.compile(
-    r"\.(env(\..*)?|envrc|netrc|ssh|aws|azure|gnupg|kube|docker|config|git-credentials|pypirc|pgpass|s3cfg|boto)"
-    r"|.*\.(pem|key|p12|pfx|env)|id_(rsa|dsa|ecdsa|ed25519).*|(.*[-_.])?(credentials|secrets?)(\.(json|ya?ml|toml|txt))?"
-    r"|token|kaggle\.json|service[-_]account.*\.json",
-    re.DOTALL,
-)
 OF_THE_USER = re.compile(
     r"\..*|.*(\.(py|pyi|sh|sbatch|ipynb|c|cc|cpp|cu|h|so)|~)|nohup\.out|slurm-.*\.out|seamark", re.DOTALL
 )
-"""The names of hidden files, code, terminal logs and Seamark's records. They count only if they are the run's."""
-EARLIER_PART = re.compile(r"\.before-step-\d+")
-OF_AN_ENVIRONMENT = {"pyvenv.cfg", "conda-meta"}
-LARGE_DIRECTORY = 200
+"""The names of hidden files, code, terminal logs and Seamark's records, which nobody takes for lost outputs."""
+SIGNS_OF_OTHERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+"""The entries that make a folder an environment or a cache."""
+LARGE_FOLDER = 200
+MOST_ENTRIES, MOST_ENTRIES_AT_END = 5_000, 200_000
+"""How many entries one search for changed files looks at."""
 
 Period = tuple[float, float]
 
 
-def is_below(path: str, directory: str) -> bool:
-    """Whether ``path`` is ``directory``, or is in it."""
-    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
+@dataclass
+class Findings:
+    """The result of one look at a host's files.
 
+    Attributes:
+        outputs: the status of each file, folder and symlink that travels.
+        strays: the files that have changed without any evidence that they are the run's.
+        secrets, left_out: the run's files that stay behind as possible secrets, and for other names or places.
+        unreadable: the run's paths that exist, or may, but can't be looked at.
+    """
 
-def is_forbidden(name: str) -> bool:
-    """Whether a file or directory with this name travels only if the user names it."""
-    return bool(NEVER.fullmatch(name) or SECRETS.fullmatch(name))
-
-
-def may_hold_outputs(directory: str, working: str) -> bool:
-    """Whether a directory outside of the ``working`` one is specific enough to be a script's output directory."""
-    broad = (working, os.path.realpath(os.path.expanduser("~")), os.path.realpath(tempfile.gettempdir()), "/var/tmp")
-    is_hidden = any(name.startswith(".") or is_forbidden(name) for name in directory.split("/"))
-    is_of_system = re.match(r"/(dev|proc|sys|run|etc|usr)(/|$)", directory)
-    return not (is_hidden or is_of_system or any(is_below(each, directory) for each in broad))
-
-
-def output_directories(journal: Journal, working: str) -> set[str]:
-    """Returns the directories outside of ``working`` that the script has made or written to, except for its inputs."""
-    with_inputs = {directory for path in journal.marks["input"] for directory in ancestors(path)}
-    made = {path for path, each in journal.first.items() if each.kind == "directory" and not each.stage}
-    # The parents that the script has made for its directory may be shared with other jobs.
-    found = made - with_inputs - set(map(os.path.dirname, made))
-    found |= {os.path.dirname(path) for path in journal.first.keys() - made if journal.is_changed_after(path, 0)}
-    return {path for path in found if not is_below(path, working) and may_hold_outputs(path, working)}
-
-
-def outermost(directories: Iterable[str]) -> list[str]:
-    """Returns those of the directories that are in none of the others."""
-    found = set(directories)
-    return sorted(path for path in found if found.isdisjoint(ancestors(path)))
+    outputs: dict[str, os.stat_result] = field(default_factory=dict)
+    strays: list[str] = field(default_factory=list)
+    secrets: set[str] = field(default_factory=set)
+    left_out: set[str] = field(default_factory=set)
+    unreadable: set[str] = field(default_factory=set)
 
 
 @dataclass
 class Selection:
-    """The rules for one look at the outputs. All paths are real paths.
+    """One look at a host's files. All paths are absolute, and spelled as the script does.
 
     Attributes:
-        periods: when the run's code after the setup has run on this disk.
-        own: the directories that belong to the run alone, such as a trainer's output directory.
-        known: the outputs of the last list.
-        in_the_way: the files of the user's that have the names of outputs.
-        foreign: the files and directories that Seamark or processes outside of the job write.
+        roots: the directories with the run's files, each with whether these travel from this host.
+        periods: when the job's code after the setup has run, by this host's clock.
+        clock_leads: by how many seconds the clock of a file server is ahead of that one, for each device.
+        named: the output directories of trainers.
+        script_folder: the folder of the script.
         states: the directories of Seamark that belong to this run.
-        included, excluded: the user's paths, and the user's patterns.
-        caches: the directories in which Inductor and Triton keep what they have compiled.
-        has_neighbours: whether another job works in the same directory, so that a change proves nothing.
-        is_final: whether the script has ended, so that the notes of its setup code count too.
+        links: the symlinks that the last list has as such.
+        in_the_way: the files of the user's that have the names of outputs.
+        held_by_others: the files that processes outside of the job were seen writing.
+        takes_strays: whether each changed file counts as an output.
+        is_final: whether the script has ended.
     """
 
-    journal: Journal
+    ownership: Ownership
+    barriers: Barriers
+    working: str
+    roots: Mapping[str, bool]
     periods: Sequence[Period]
-    own: Collection[str] = ()
-    known: Collection[str] = ()
-    in_the_way: Collection[str] = ()
-    foreign: Collection[str] = ()
+    clock_leads: Mapping[int, float] = field(default_factory=dict)
+    named: Collection[str] = ()
+    script_folder: str = ""
     states: Collection[str] = ()
-    included: Collection[str] = ()
-    excluded: Sequence[str] = ()
-    caches: Collection[str] = ()
-    has_neighbours: bool = False
+    links: Collection[str] = ()
+    in_the_way: Collection[str] = ()
+    held_by_others: Collection[str] = ()
+    takes_strays: bool = False
     is_final: bool = False
-    unreadable: list[str] = field(default_factory=list)
-    """The directories of the run that `walk` could not list."""
 
-    def __post_init__(self) -> None:
-        self._outputs = self.journal.outputs(0) | set(self.own)
-        self._named = {each for path in (*self.own, *self.included) for each in (path, *ancestors(path))}
-        self._patterns = re.compile("|".join(fnmatch.translate(each.rstrip("/")) for each in self.excluded) or "$^")
-        self._began = min((start for start, _ in self.periods), default=0.0)
+    def find(self) -> Findings:
+        """Looks at the disks."""
+        self._found = found = Findings()
+        self._walked: set[str] = set()
+        ownership = self.ownership
+        for path in ownership.written:
+            self._take_seen(path, needs_change=path in self.in_the_way)
+        for path in ownership.opened - ownership.written:
+            self._take_seen(path, needs_change=True)
+        for path in self.barriers.included:
+            self._take_seen(path, needs_change=False)
+            self._take_all(path)
+        folders = {path for path in (*ownership.own_folders(), *self.named) if self._may_be_output_folder(path)}
+        self._take_output_folders(folders)
+        for folder in outermost(folders - self._walked):
+            for path, status in self._changed_files(folder):
+                self._take(path, status)
+        # Compiled code may be the only writer in a folder.
+        self._take_output_folders(folders)
+        for root in self.roots:
+            if root == self.working or not is_broad(root, self.working):
+                self._note_strays(root, folders)
+        self._take_folders_above()
+        return found
 
-    def walk(self, root: str) -> Iterator[tuple[str, os.stat_result]]:
-        """Yields the outputs below ``root``, each directory after its contents. It follows no symlink."""
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            is_included = any(is_below(root, each) for each in self.included)
-            yield from self._walk(root, root, os.stat(root), is_own=root in self._outputs, takes_all=is_included)
+    def root_of(self, path: str) -> str:
+        """Returns the innermost root that has ``path``, or an empty string."""
+        return next((each for each in (path, *ancestors(path), "/") if each in self.roots), "")
 
-    def _walk(
-        self, root: str, directory: str, status: os.stat_result, *, is_own: bool, takes_all: bool
-    ) -> Iterator[tuple[str, os.stat_result]]:
+    def travels(self, path: str) -> bool:
+        """Whether a path is in a root whose files travel."""
+        return self.roots.get(self.root_of(path), False)
+
+    def barrier_of(self, path: str, *, is_folder: bool = False) -> Barrier | None:
+        """Returns why a path stays behind, if it has to."""
+        root = self.working if is_below(path, self.working) else self.root_of(path)
+        return self.barriers.of(path, root, is_folder=is_folder)
+
+    # --- the files with evidence ---------------------------------------------------------------------------
+
+    def _take_seen(self, path: str, *, needs_change: bool) -> None:
+        root = self.root_of(path)
+        if root and not self.roots[root]:
+            return
         try:
-            with os.scandir(directory) as listing:
+            status = self._status_of(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        except OSError:
+            if root and not needs_change:
+                self._found.unreadable.add(path)
+            return
+        if needs_change and (not root or not self._has_changed(status) or self._is_in_cache(path, root)):
+            return
+        if root and (root == self.working or not is_broad(root, self.working) or self.barriers.is_included(path)):
+            self._take(path, status, is_seen=True)
+        elif self.roots.get(self.working) and _is_beside_home(path, self.working):
+            self._found.left_out.add(path)
+
+    def _status_of(self, path: str) -> os.stat_result:
+        """Returns the status of a path of the run. The user may have moved it, and left a symlink."""
+        status = os.lstat(path)
+        is_moved = stat.S_ISLNK(status.st_mode) and path not in self.links and not self.ownership.has_made_link(path)
+        if is_moved and (os.path.isfile(path) or path in self.roots):
+            return os.stat(path)
+        return status
+
+    def _is_in_cache(self, path: str, root: str) -> bool:
+        folders = itertools.takewhile(lambda folder: len(folder) > len(root), ancestors(path))
+        return any(os.path.lexists(f"{folder}/{name}") for folder in folders for name in SIGNS_OF_OTHERS)
+
+    def _take(self, path: str, status: os.stat_result, *, is_seen: bool = False) -> None:
+        """Adds a path of the run to the outputs, or to those that are left out."""
+        found = self._found
+        is_link = stat.S_ISLNK(status.st_mode)
+        is_folder = stat.S_ISDIR(status.st_mode)
+        if not (is_link or is_folder or stat.S_ISREG(status.st_mode)) or self.ownership.is_second_name(path):
+            return
+        barrier = self.barrier_of(path, is_folder=is_folder)
+        if barrier is Barrier.SECRET:
+            found.secrets.add(path)
+        elif barrier is Barrier.CACHE and is_seen:
+            found.left_out.add(path)
+        elif barrier is None and is_link and not self._stays_inside(path):
+            if self.ownership.has_made_link(path):
+                found.left_out.add(path)
+        elif barrier is None and path not in self.roots:
+            found.outputs.setdefault(path, status)
+
+    def _stays_inside(self, link: str) -> bool:
+        """Whether a symlink leads to a place in its own root. No other one is restored."""
+        return is_below(os.path.realpath(link), os.path.realpath(self.root_of(link)))
+
+    def _take_folders_above(self) -> None:
+        outputs = self._found.outputs
+        for path in list(outputs):
+            for folder in ancestors(path):
+                if folder in outputs or folder in self.roots:
+                    break
+                with contextlib.suppress(OSError):
+                    outputs[folder] = os.stat(folder)
+
+    # --- the output folders --------------------------------------------------------------------------------
+
+    def _may_be_output_folder(self, path: str) -> bool:
+        holds_script = bool(self.script_folder) and is_below(self.script_folder, path)
+        is_made = path in self.ownership.made
+        return self.travels(path) and not holds_script and (is_made or not is_broad(path, self.working))
+
+    def _take_output_folders(self, folders: set[str]) -> None:
+        found = self._found
+        for folder in outermost(self.ownership.output_folders(folders, {*found.outputs, *found.secrets})):
+            self._take_all(folder)
+
+    def _take_all(self, folder: str) -> None:
+        """Takes a folder with its whole content. It follows no symlink in it."""
+        if folder in self._walked or not self.travels(folder):
+            return
+        self._walked.add(folder)
+        try:
+            status = os.stat(folder)
+            with os.scandir(folder) as listing:
                 entries = list(listing)
-        except PermissionError:
-            self.unreadable += [directory] * (is_own or self._is_attributed(directory))
+        except (FileNotFoundError, NotADirectoryError):
             return
-        if directory != root and not takes_all and self._is_of_another(directory, {each.name for each in entries}):
+        except OSError:
+            self._found.unreadable.add(folder)
             return
-        # A dataset has too many files to look at each, and a new file would have changed its directory.
-        is_dataset = len(entries) > LARGE_DIRECTORY and status.st_ctime < self._began and not takes_all
+        if not self.barriers.is_included(folder) and self._is_of_another(folder, entries):
+            return
+        self._take(folder, status)
+        if self.barrier_of(folder, is_folder=True):
+            return
         for entry in entries:
             path = entry.path
-            if is_dataset and not entry.is_dir(follow_symlinks=False) and not self._is_attributed(path):
-                continue
-            is_taken = takes_all or path in self.included
-            if self._is_left_out(path, entry.name, path[len(root) :].lstrip("/"), is_trusted=is_own or is_taken):
-                continue
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-                inner, is_inner_own = entry.stat(follow_symlinks=False), is_own or path in self._outputs
-                has_outputs = False
-                if stat.S_ISDIR(inner.st_mode):
-                    if inner.st_dev != status.st_dev and not self._is_attributed(path):
-                        continue
-                    for found in self._walk(root, path, inner, is_own=is_inner_own, takes_all=is_taken):
-                        has_outputs = True
-                        yield found
-                    if not has_outputs and not is_inner_own and os.listdir(path):
-                        continue
-                elif not stat.S_ISREG(inner.st_mode) and not stat.S_ISLNK(inner.st_mode):
+            with contextlib.suppress(OSError):
+                if path in self.roots or entry.is_dir(follow_symlinks=False):
+                    if path in self.roots or path in self.ownership.made or entry.stat().st_dev == status.st_dev:
+                        self._take_all(path)
+                elif path not in self._found.outputs and not self._is_kept_from_folder(path):
+                    self._take(path, entry.stat(follow_symlinks=False))
+
+    def _is_kept_from_folder(self, path: str) -> bool:
+        """Whether a file is known not to be the run's, as the terminal's log is, although its folder is."""
+        return path in self.in_the_way or (path in self.held_by_others and not self.barriers.is_included(path))
+
+    def _is_of_another(self, folder: str, entries: Sequence[os.DirEntry[str]]) -> bool:
+        """Whether a folder is an environment, a cache, or the output directory of another run."""
+        if folder in self.roots or folder in self.ownership.made or folder in self.named:
+            return any(entry.name in SIGNS_OF_OTHERS for entry in entries) and folder not in self.roots
+        states = {os.path.realpath(entry.path) for entry in entries if entry.name.startswith(DIRECTORY)}
+        is_of_other_run = bool(states) and states.isdisjoint(self.states)
+        return is_of_other_run or any(entry.name in SIGNS_OF_OTHERS for entry in entries)
+
+    # --- the changed files without evidence ----------------------------------------------------------------
+
+    def _note_strays(self, root: str, folders: Collection[str]) -> None:
+        for path, status in self._changed_files(root, but=folders, spares_code=True):
+            if self.takes_strays:
+                self._take(path, status)
+            elif self.barrier_of(path) is None:
+                self._found.strays.append(path)
+
+    def _changed_files(
+        self, top: str, but: Collection[str] = (), *, spares_code: bool = False
+    ) -> Iterator[tuple[str, os.stat_result]]:
+        """Yields the changed files below ``top`` that are no outputs yet. Changed folders are searched first."""
+        room = MOST_ENTRIES_AT_END if self.is_final else MOST_ENTRIES
+        if self.takes_strays:
+            room = sys.maxsize
+        waiting: deque[tuple[str, os.stat_result]] = deque()
+        with contextlib.suppress(OSError):
+            if self.travels(top) and top not in but and not self.barrier_of(top, is_folder=True):
+                waiting.append((top, os.stat(top)))
+        while waiting and room > 0:
+            folder, status = waiting.popleft()
+            entries = self._unknown_entries(folder, status, room)
+            room -= 1 + len(entries)
+            for entry in entries:
+                if (spares_code and OF_THE_USER.fullmatch(entry.name)) or entry.path in but:
                     continue
-                if has_outputs or is_taken or self._is_output(path, inner, is_own=is_inner_own):
-                    yield path, inner
+                with contextlib.suppress(OSError):
+                    inner = entry.stat(follow_symlinks=False)
+                    has_changed = self._has_changed(inner)
+                    if not stat.S_ISDIR(inner.st_mode):
+                        if has_changed and not self._is_kept_from_folder(entry.path):
+                            yield entry.path, inner
+                    elif inner.st_dev == status.st_dev and not self.barrier_of(entry.path, is_folder=True):
+                        (waiting.appendleft if has_changed else waiting.append)((entry.path, inner))
 
-    def _is_attributed(self, path: str) -> bool:
-        return path in self.known or path in self._named or self.journal.has(path)
+    def _unknown_entries(self, folder: str, status: os.stat_result, room: int) -> list[os.DirEntry[str]]:
+        """Returns up to ``room`` entries of a folder for which nothing is decided yet."""
+        # A dataset has too many files to look at each, and a new file would have changed its folder.
+        is_sampled = not self._has_changed(status) and not self.takes_strays
+        with contextlib.suppress(OSError), os.scandir(folder) as listing:
+            unknown = (entry for entry in listing if not self._is_decided(entry))
+            entries = list(itertools.islice(unknown, min(room, LARGE_FOLDER) if is_sampled else room))
+            return [] if self._is_of_another(folder, entries) else entries
+        return []
 
-    def _is_left_out(self, path: str, name: str, relative: str, *, is_trusted: bool) -> bool:
-        if self.excluded and any(map(self._patterns.match, (name, relative, f"./{relative}", path))):
-            return True
-        if self.caches and is_of_compiler(path, self.caches):
-            return not any(is_below(path, each) for each in self.included)
-        if is_forbidden(name):
-            return path not in self._named or name.startswith((DIRECTORY, ".seamark"))
-        if (first := self.journal.first.get(path)) and first.kind == "link":
-            return True
-        if path in self._named or self.journal.has(path):
-            return False
-        # That the script has written one file in such a directory says nothing of the others.
-        is_of_the_user = not is_trusted and any(map(OF_THE_USER.fullmatch, relative.split("/")))
-        return is_of_the_user or path in self.foreign
+    def _is_decided(self, entry: os.DirEntry[str]) -> bool:
+        path = entry.path
+        is_output = path in self._found.outputs and not entry.is_dir(follow_symlinks=False)
+        return is_output or path in self._walked or path in self.roots
 
-    def _is_of_another(self, directory: str, names: set[str]) -> bool:
-        """Whether a directory is a virtual environment, or the output directory of another run."""
-        states = {f"{directory}/{name}" for name in names if name.startswith(DIRECTORY)}
-        is_of_other_run = bool(states) and states.isdisjoint(self.states) and not self._is_attributed(directory)
-        return is_of_other_run or not OF_AN_ENVIRONMENT.isdisjoint(names)
+    def _has_changed(self, status: os.stat_result) -> bool:
+        # A copy may keep the time of its source, but chmod changes the other time too.
+        times = (status.st_mtime, status.st_ctime) if self.takes_strays else (status.st_mtime,)
+        lead = self.clock_leads.get(status.st_dev, 0.0)
+        return any(start <= at - lead <= end for start, end in self.periods for at in times)
 
-    def _is_output(self, path: str, status: os.stat_result, *, is_own: bool) -> bool:
-        # A copy may keep its source's mtime, and a restart may touch what an earlier attempt has written.
-        has_changed = any(
-            start <= at <= end for start, end in self.periods for at in (status.st_mtime, status.st_ctime)
-        )
-        if path in self.in_the_way:
-            return has_changed
-        if path in self.known or self.journal.is_changed_after(path, 0) or path in self._outputs:
-            return True
-        if has_changed or EARLIER_PART.search(os.path.basename(path)):
-            return is_own or not self.has_neighbours
-        if path in self.journal.marks["input"]:
-            return False
-        # A trainer's directory may have the files of earlier runs.
-        is_new = is_own and any(each.is_new for each in map(self.journal.first.get, (path, *ancestors(path))) if each)
-        return is_new or (self.is_final and path in self.journal.first and self.journal.is_note(path))
+
+def _is_beside_home(path: str, working: str) -> bool:
+    """Whether a file is directly in the home directory or above the working one, and so is no temporary file."""
+    folder = os.path.dirname(path)
+    is_above = is_below(working, folder) and not is_broad(folder, os.path.expanduser("~"))
+    return (is_above or folder == os.path.expanduser("~")) and not os.path.basename(path).startswith(".")

@@ -8,33 +8,22 @@ import stat
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import BinaryIO
 
-import msgspec
 from msgspec.structs import replace
 
-from seamark._auto.files.aside import Aside
-from seamark._auto.files.journal import Journal
 from seamark._auto.files.logs import Tails
-from seamark._auto.record import directory, names
-from seamark._auto.record.events import RunRecord
-from seamark._auto.sync import disks, lists, selection
-from seamark._auto.sync.ledger import CLOCK_TICK, Ledger, training_periods
-from seamark._auto.sync.lists import (
-    CHUNK_BYTES,
-    DATA,
-    IN_FLIGHT,
-    ListName,
-    Moment,
-    OutputEntry,
-    OutputList,
-    Shelf,
-)
-from seamark._auto.sync.selection import Selection, is_below
-from seamark._base.exceptions import RestartAbort
+from seamark._auto.files.series import CLOCK_TICK
+from seamark._auto.record import directory
+from seamark._auto.record.names import is_below
+from seamark._auto.sync import disks, lists, secret_files
+from seamark._auto.sync.comparing import has_chunk, stamp_of
+from seamark._auto.sync.ledger import Ledger
+from seamark._auto.sync.lists import CHUNK_BYTES, DATA, IN_FLIGHT, ListName, Moment, OutputEntry, OutputList, Shelf
+from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.survey import Survey
 from seamark._base.urls import is_url
-from seamark._objects.archive import JOBS, Archive
 from seamark._objects.chunks import DamagedObject
-from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
 from seamark._worker.connection.notices import some
 from seamark._worker.host.host_memory import HostMemory
@@ -43,69 +32,8 @@ ROUNDS, PAUSE = 3, 0.2
 """How often a file that is being written is read, and the seconds in between."""
 LIST_EVERY = 3.0
 """The seconds between the lists of an upload that the machine's end may cut short."""
-MOST_VISITS = 50
-
-
-class OutputOrder(msgspec.Struct):
-    """What a process needs to know to send a host's outputs.
-
-    Attributes:
-        directory, working: the run's directory, and the directory in which the script has started.
-        record, roots, program, number: the name of the run record's area, its roots and program, and the set of ranks.
-        states: the state directory of each training loop so far.
-        job: the label with which the job owns the last of these.
-        host, hosts: this host's index, and the number of hosts.
-        seed, keeper: as for ``disks.writers``.
-        own, foreign, included, excluded, caches: as in a `Selection`.
-        elsewhere: the directories that an earlier host shares with this one, and sends.
-        environ: the variables of the ranks that the emergency checkpoint writer lacks.
-        copies_all: whether a directory travels even if it is as durable as the run's.
-        sends_outputs, sends_compile_cache: what travels.
-    """
-
-    directory: str
-    working: str
-    record: str = ""
-    roots: dict[str, str] = {}
-    program: str = ""
-    number: int = 1
-    states: list[str] = []
-    job: str = ""
-    host: int = 0
-    hosts: int = 1
-    seed: str = ""
-    keeper: int = -1
-    own: list[str] = []
-    foreign: list[str] = []
-    included: list[str] = []
-    excluded: list[str] = []
-    caches: list[str] = []
-    elsewhere: list[str] = []
-    environ: dict[str, str] = {}
-    copies_all: bool = False
-    sends_outputs: bool = True
-    sends_compile_cache: bool = False
-
-    def check_owner(self) -> None:
-        """Raises an OSError if a newer job has taken the run over."""
-        if self.states and (store := store_at(self.states[-1])):
-            JOBS[store.location] = self.job
-            Archive(store).check_owner()
-
-    def directories(self, journal: Journal) -> list[str]:
-        """Returns the directories whose outputs have to travel."""
-        added = filter(os.path.isdir, self.included)
-        own = (path for path in self.own if selection.may_hold_outputs(path, self.working))
-        found = {self.working, *added, *own, *selection.output_directories(journal, self.working)}
-        return selection.outermost(path for path in found if self._travels(path))
-
-    def _travels(self, path: str) -> bool:
-        if any(is_below(path, each) for each in self.elsewhere):
-            return False
-        if self.copies_all or is_url(self.directory):
-            return True
-        disk = disks.disk_of(path)
-        return not disk.is_shared and disk.mount != disks.disk_of(self.directory).mount
+LOGS = (".log", ".wandb")
+"""The endings of the logs that libraries write."""
 
 
 def signature(status: os.stat_result) -> str:
@@ -127,6 +55,7 @@ class Sender:
         self._stored: set[str] | None = None
         self._lists: dict[ListName, set[str]] = {}
         """The chunks of each stored list."""
+        self._damaged: set[ListName] = set()
         self._waiting = deque[Callable[[], object]]()
 
     def send(self, order: OutputOrder, step: int, *, hurries: bool = False, is_final: bool = False) -> list[str]:
@@ -134,7 +63,7 @@ class Sender:
 
         Args:
             hurries: whether the machine may be about to vanish. Then lists of what has arrived are published meanwhile,
-                and nothing is sent if the checkpoint has a list without open files.
+                and nothing is uploaded if the checkpoint has a list without open files.
             is_final: whether the script has ended. Then a file that is still open stays so.
         """
         ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
@@ -142,21 +71,30 @@ class Sender:
             self._held = held = ledger.holdings(order.directory)
             # An exiting rank closes its files, so that an archive becomes complete.
             has_open_files = any(entry.is_open for entry in held.entries.values())
-            if hurries and held.sent == (len(order.states) - 1, step) and not has_open_files:
-                return []
+            is_stored = hurries and held.sent == (len(order.states) - 1, step) and not has_open_files
             self._shelf = Shelf(order.directory, order.host)
+            self._survey = survey = Survey(order, ledger, held, is_final=is_final)
+            self._found = {survey.portable(path): status for path, status in survey.findings.outputs.items()}
+            self._missing = set(map(survey.portable, survey.findings.unreadable))
+            if is_stored and not self._unstored_stamps():
+                return []
             try:
-                found, warnings = self._look(ledger, is_final=is_final)
                 order.check_owner()
                 self._read_shelf()
-                self._upload(found, hurries=hurries)
+                if not is_stored:
+                    self._upload(hurries=hurries)
                 name = self._publish()
             except BaseException:
                 # Some chunks of this attempt may not have arrived.
                 self._stored = None
                 self._waiting.clear()
                 raise
+            if is_stored:
+                return []
+            warnings = list(survey.notes())
             held.sent, held.unsent = name.moment, sorted(self._missing)
+            held.roots = list(map(survey.portable, survey.roots))
+            held.sightings.settle(survey.findings.outputs)
             ledger.keep(held)
             # The next list tries again.
             with contextlib.suppress(OSError):
@@ -170,81 +108,34 @@ class Sender:
             )
         return warnings
 
+    def _is_log(self, path: str) -> bool:
+        return path.endswith(LOGS) or self._survey.ownership.is_log(self._survey.absolute(path))
+
     def _is_text(self, path: str) -> bool:
-        first = self._journal.first.get(real := self._absolute(path))
-        return path.endswith(".log") or self._journal.is_log(real) or (first is not None and first.kind == "text")
-
-    # --- finding the outputs -------------------------------------------------------------------------------
-
-    def _look(self, ledger: Ledger, *, is_final: bool) -> tuple[dict[str, os.stat_result], list[str]]:
-        order, held, self._at = self._order, self._held, time.time()
-        record = RunRecord(order.roots, order.program, self._memory, order.record)
-        record.places.append(order.directory)
-        try:
-            journal = Journal([each for each in record.read() if each.program == order.program], record.absolute)
-        except RestartAbort as error:
-            raise StoreError(error.reason) from None
-        self._journal, self._tails = journal, Tails(record)
-        roots, writers = order.directories(journal), disks.writers(order.seed, order.keeper)
-        # A directory stays among them when the journal has no room for its files.
-        roots = selection.outermost({*roots, *map(self._absolute, held.roots)} - set(order.elsewhere))
-        held.foreign |= {path for path in writers.others if any(is_below(path, root) for root in roots)}
-        rules = Selection(
-            journal,
-            [*held.periods, *training_periods(marks := ledger.marks())],
-            own=order.own,
-            known=set(map(self._absolute, (*held.entries, *held.unsent))),
-            in_the_way=set(map(self._absolute, held.absent)),
-            foreign={*held.foreign, *order.foreign},
-            states={order.directory, *order.states},
-            included=order.included,
-            excluded=order.excluded,
-            caches=order.caches,
-            has_neighbours=order.working in writers.other_jobs,
-            is_final=is_final,
-        )
-        found = {self._portable(path): status for root in roots for path, status in rules.walk(root)}
-        is_in_setup = not max(marks, default=(0, True))[1]
-        self._moved = self._moved_aside(record, [*rules.known, *journal.first], roots) if is_in_setup else {}
-        found |= {path: os.lstat(kept) for path, kept in self._moved.items()}
-        held.roots, self._missing = list(map(self._portable, roots)), set(map(self._portable, rules.unreadable))
-        began = min((at for *_, at in marks), default=self._at)
-        visit = lists.Visit(began, {self._portable(root): disks.disk_of(root).identity for root in roots})
-        held.visits = [*(each for each in held.visits if each.began != began), visit][-MOST_VISITS:]
-        warning = (
-            f"another job works in {order.working} too. Files that compiled code or a subprocess writes there travel "
-            "only if they are in a directory that the script has made, or that --include-output names"
-        )
-        return found, [warning] * rules.has_neighbours
-
-    def _moved_aside(self, record: RunRecord, paths: list[str], roots: list[str]) -> dict[str, str]:
-        """Returns where the outputs are that a restart has moved aside until it resumes."""
-        pieces = (aside := Aside(record)).waiting(path for path in paths if any(is_below(path, at) for at in roots))
-        return {self._portable(path): str(aside.file_of(each)) for path, each in pieces.items()}
+        first = self._survey.journal.first.get(self._survey.absolute(path))
+        return self._is_log(path) or (first is not None and first.kind == "text")
 
     def _source(self, path: str) -> str:
-        return self._moved.get(path) or self._absolute(path)
-
-    def _portable(self, path: str) -> str:
-        return names.portable(path, {".": self._order.working.rstrip("/")}).rstrip("/")
-
-    def _absolute(self, path: str) -> str:
-        return names.absolute(path, {".": self._order.working.rstrip("/")}) or "/"
+        """Returns the real path of the file that has an output's content."""
+        absolute = self._survey.absolute(path)
+        return self._survey.moved.get(absolute) or os.path.realpath(absolute)
 
     # --- uploading -----------------------------------------------------------------------------------------
 
-    def _upload(self, found: dict[str, os.stat_result], *, hurries: bool) -> None:
-        held, changed = self._held, []
+    def _upload(self, *, hurries: bool) -> None:
+        held, found, changed = self._held, self._found, []
         were_open = {path for path, entry in held.entries.items() if entry.is_open}
         held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
-        held.entries = {path: each for path, each in held.entries.items() if path in found and self._has(each)}
+        held.entries = {path: each for path, each in held.entries.items() if self._stays(path) and self._has(each)}
         held.signatures = {path: each for path, each in held.signatures.items() if path in held.entries}
         for path, status in found.items():
             if not stat.S_ISREG(status.st_mode):
                 with contextlib.suppress(FileNotFoundError):
-                    held.entries[path] = self._other_entry(path, status)
+                    self._set_entry(path, self._other_entry(path, status))
             elif held.signatures.get(path) != signature(status):
                 changed.append(path)
+            elif not held.entries[path].is_own:
+                self._set_entry(path, held.entries[path])
         changed.sort(key=lambda path: found[path].st_size)
         self._missing.update(changed)
         listed_at = 0.0
@@ -263,37 +154,90 @@ class Sender:
                 return
             time.sleep(PAUSE)
 
+    def _stays(self, path: str) -> bool:
+        return path in self._found or self._survey.is_still_wanted(self._survey.absolute(path))
+
+    def _set_entry(self, path: str, entry: OutputEntry) -> None:
+        before = self._held.entries.get(path)
+        self._held.entries[path] = replace(entry, earlier=before.earlier if before else (), is_own=True)
+
     def _other_entry(self, path: str, status: os.stat_result) -> OutputEntry:
         if stat.S_ISDIR(status.st_mode):
             return OutputEntry("directory", status.st_mode & 0o777, status.st_mtime_ns)
-        target = os.readlink(self._absolute(path))
-        if os.path.isabs(target) and is_below(target, self._order.working):
-            target = os.path.relpath(target, os.path.dirname(self._absolute(path)))
+        link = self._survey.absolute(path)
+        target = os.readlink(link)
+        if os.path.isabs(target) and is_below(link, self._order.working):
+            # The working directory, or a symlink in it, may be another on the next machine.
+            real = os.path.join(os.path.realpath(os.path.dirname(target)), os.path.basename(target))
+            target = os.path.relpath(real, os.path.realpath(os.path.dirname(link)))
         return OutputEntry("link", 0o777, status.st_mtime_ns, target=target)
 
     def _upload_file(self, path: str) -> os.stat_result | None:
         """Uploads a file's new chunks, and returns its status from before. It counts as open until `_settle`."""
-        self._held.signatures.pop(path, None)
+        held = self._held
+        held.signatures.pop(path, None)
         try:
             with open(os.open(self._source(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-                status, chunks, size = os.fstat(file.fileno()), [], 0
+                status = os.fstat(file.fileno())
                 # A write within the same tick of the clock would not change the file's times.
                 time.sleep(min(max(status.st_ctime + CLOCK_TICK - time.time(), 0), CLOCK_TICK))
-                while data := file.read(min(CHUNK_BYTES, status.st_size - size)):
-                    chunks.append(self._upload_chunk(data))
-                    size += len(data)
+                entry = self._read(path, file, status)
         except StoreError:
             raise
         except FileNotFoundError:
-            self._held.entries.pop(path, None)
+            held.entries.pop(path, None)
             self._missing.discard(path)
             return None
         except OSError:
             return None
-        entry = OutputEntry("file", status.st_mode & 0o777, status.st_mtime_ns, size, tuple(chunks), is_open=True)
-        self._held.entries[path] = entry
         self._missing.discard(path)
+        if entry is None:
+            held.secrets.add(path)
+            self._survey.findings.secrets.add(self._survey.absolute(path))
+            del self._survey.findings.outputs[self._survey.absolute(path)]
+            return None
+        held.secrets.discard(path)
+        # Where times are whole seconds, only a second look shows that the file was not rewritten meanwhile.
+        before = held.entries.get(path)
+        is_sure = stamp_of(status.st_size, status.st_ctime_ns) or (before and before.chunks == entry.chunks)
+        (held.unsure.discard if is_sure else held.unsure.add)(path)
+        self._set_entry(path, entry)
         return status
+
+    def _read(self, path: str, file: BinaryIO, status: os.stat_result) -> OutputEntry | None:
+        """Uploads the content of a file, and returns its entry; None if it may hold a secret."""
+        may_hold_secrets = self._survey.absolute(path) in self._order.included
+        if not may_hold_secrets and path in self._held.secrets and status.st_size > secret_files.LARGEST_TEXT:
+            return None
+        chunks = self._unchanged_chunks(path, file, status)
+        size = len(chunks) * CHUNK_BYTES
+        file.seek(size)
+        while data := file.read(min(CHUNK_BYTES, status.st_size - size)):
+            if not size and not may_hold_secrets and secret_files.reveals_secret(data, self._order.secrets):
+                return None
+            chunks.append(self._upload_chunk(data))
+            size += len(data)
+        return OutputEntry(
+            "file",
+            status.st_mode & 0o777,
+            status.st_mtime_ns,
+            size,
+            tuple(chunks),
+            is_open=True,
+            inode=f"{status.st_dev} {status.st_ino}" if status.st_nlink > 1 else "",
+            is_sparse=status.st_blocks * 512 < status.st_size,
+        )
+
+    def _unchanged_chunks(self, path: str, file: BinaryIO, status: os.stat_result) -> list[str]:
+        """Returns the whole chunks of a log that are stored already, without reading them all."""
+        before = self._held.entries.get(path)
+        if before is None or not self._is_log(path):
+            return []
+        count = min(before.size, status.st_size) // CHUNK_BYTES
+        # A resume may have cut the log.
+        while count and not has_chunk(file, before, count - 1):
+            count -= 1
+        return list(before.chunks[:count]) if count and has_chunk(file, before, 0) else []
 
     def _upload_chunk(self, data: bytes) -> str:
         assert self._stored is not None
@@ -309,12 +253,15 @@ class Sender:
 
         A file that was half written is either still open, or has changed since.
         """
+        held = self._held
         are_open = disks.writers(self._order.seed, self._order.keeper).own if read else set()
         for path, before in list(read.items()):
             with contextlib.suppress(OSError):
                 if (real := self._source(path)) not in are_open and signature(os.lstat(real)) == signature(before):
-                    self._held.entries[path] = replace(self._held.entries[path], is_open=False)
-                    self._held.signatures[path] = signature(read.pop(path))
+                    held.entries[path] = replace(held.entries[path], is_open=False)
+                    del read[path]
+                    if path not in held.unsure:
+                        held.signatures[path] = signature(before)
         return list(read)
 
     def _has(self, entry: OutputEntry) -> bool:
@@ -327,47 +274,72 @@ class Sender:
         found = self._shelf.names()
         if self._stored is not None and self._lists.keys() == set(found):
             return
-        self._lists = {name: set() for name in found}
-        for name in found:
-            with contextlib.suppress(DamagedObject):
-                self._lists[name] = self._shelf.read(name).chunks
         self._stored = self._shelf.chunks()
+        self._lists = {}
+        self._damaged = set()
+        for name in found:
+            try:
+                self._lists[name] = self._shelf.read(name).chunks
+            except DamagedObject:
+                # Any chunk may be the only copy of one of its files.
+                self._lists[name] = set(self._stored)
+                self._damaged.add(name)
         if not is_url(self._order.directory):
             # A killed writer may have left half a file.
             self._delete_chunks(self._stored.difference(*self._lists.values()))
 
+    def _unstored_stamps(self) -> dict[str, str]:
+        """Returns ``OutputList.left``."""
+        stamps = {}
+        for path, status in self._found.items():
+            entry = self._held.entries.get(path)
+            stamp = stamp_of(status.st_size, status.st_mtime_ns)
+            if entry and entry.kind != "directory" and status.st_mtime_ns > entry.mtime and stamp:
+                stamps[path] = stamp
+        return stamps
+
     def _publish(self) -> ListName:
-        order, held = self._order, self._held
+        order, held, survey = self._order, self._held, self._survey
         while self._waiting:
             self._waiting.popleft()()
         order.check_owner()
         serial = 1 + max((name.serial for name in self._lists), default=0)
         name = ListName(serial, order.hosts, len(order.states) - 1, self._step)
-        roots = sorted({*held.roots, *held.absent_roots})
-        outputs = OutputList(1, self._at, disks.boot_id(), roots, held.absent | held.entries, sorted(self._missing))
-        self._shelf.write(name, replace(outputs, visits=held.visits, tails=self._tails.export()))
+        outputs = OutputList(
+            at=time.time(),
+            roots=sorted({*map(survey.portable, survey.roots), *held.absent_roots}),
+            entries=held.absent | held.entries,
+            missing=sorted(self._missing),
+            tails=Tails(survey.record).export(),
+            job=order.job_checksum,
+            disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
+            left=self._unstored_stamps(),
+            left_out=sorted(map(survey.portable, survey.findings.secrets | survey.findings.left_out)),
+        )
+        self._shelf.write(name, outputs)
         self._lists[name] = outputs.chunks
         return name
 
     def _delete_unused(self, newest: ListName) -> None:
-        """Keeps only the newest list, and those of the checkpoints from which a new machine may resume now."""
+        """Keeps only the newest list, the damaged ones, and those from which a new machine may resume now."""
         order, store = self._order, self._shelf.store
         # Such a cache deletes at once, while the newer list may still wait in it.
         if store.has_write_back_cache:
             return
         moment = newest_moment(order.states)
-        kept = {newest, lists.list_for(self._lists, moment) or newest}
+        intact = self._lists.keys() - self._damaged
+        kept = {newest, lists.list_for(intact, moment) or newest}
         if moment == newest.moment and order.hosts > 1:
             # A lost host has no list for an emergency checkpoint, so the run may go back to the one before it.
             before = max(directory.saved_steps(order.states[moment[0]]) - {moment[1]}, default=0)
-            kept.add(lists.list_for(self._lists, (moment[0], before)) or newest)
+            kept.add(lists.list_for(intact, (moment[0], before)) or newest)
         order.check_owner()
-        store.delete([str(name) for name in self._lists.keys() - kept])
-        self._lists = {name: self._lists[name] for name in kept}
+        store.delete([str(name) for name in intact - kept])
+        self._lists = {name: self._lists[name] for name in kept | self._damaged}
         self._delete_chunks((self._stored or set()).difference(*self._lists.values()))
         if not order.host and all(name.hosts == order.hosts for name in kept) and moment:
             for shelf in lists.shelves_of(order.directory):
-                if shelf.host >= order.hosts:
+                if shelf.host >= order.hosts and shelf.is_intact():
                     shelf.store.delete_folder()
 
     def _delete_chunks(self, chunks: set[str]) -> None:

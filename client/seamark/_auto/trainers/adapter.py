@@ -47,6 +47,7 @@ from torch.utils.data import DataLoader
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import reason_of, refuse
 from seamark._auto.adapters.attributes import AttributeState, Holder
+from seamark._auto.adapters.one_name import rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord
 from seamark._auto.adapters.trainings import RecordedTraining, describe, name_protected, packed_files
 from seamark._auto.record.names import DIRECTORY
@@ -97,6 +98,7 @@ class TrainerAdapter:
         name: the name of Seamark's subdirectory in ``output``.
         run: an existing `TrainingRun` to use. Seamark's ``fit`` and ``train`` pass the one that also manages the
             framework's checkpoints.
+        trainer: the framework's object, which may hold the new name of a dated folder.
 
     Attributes:
         lifecycle: gets the events of the trainer's steps and checkpoints.
@@ -109,7 +111,11 @@ class TrainerAdapter:
     """
 
     def __init__(
-        self, output: str | os.PathLike[str] | None, name: str = DIRECTORY, run: TrainingRun | None = None
+        self,
+        output: str | os.PathLike[str] | None,
+        name: str = DIRECTORY,
+        run: TrainingRun | None = None,
+        trainer: object = None,
     ) -> None:
         found_trainings.note_found()
         refuse(why_no_rank())
@@ -122,7 +128,10 @@ class TrainerAdapter:
         self.recorded: TrainerRecord | None = None
         with explained():
             if output is not None and self._script:
-                self.recorded = RecordedTraining(self._script, None, str(output), name, is_first=is_first)
+                self.recorded = RecordedTraining(
+                    self._script, None, str(output), name, is_first=is_first, trainer=trainer
+                )
+                rename_in_script(self._script.outputs.first_names(), [trainer])
             elif output is not None:
                 self.recorded = TrainerRecord(str(output), name, is_first=is_first)
         record = self.recorded or LoopRecord("")

@@ -104,7 +104,7 @@ def attach() -> None:
         with contextlib.ExitStack() as hooks:
             with attaching(hooks):
                 refuse(why_not(trainer, is_trial=trial is not None))
-                adapter = hooks.enter_context(TrainerAdapter(trainer.args.output_dir))
+                adapter = hooks.enter_context(TrainerAdapter(trainer.args.output_dir, trainer=trainer))
                 if is_url(output := trainer.args.output_dir):
                     tell_user(
                         "transformers does not support URLs: it writes its own checkpoints to the local folder "

@@ -104,6 +104,10 @@ class Area(NamedTuple):
         """The data that `append` has added, from a position on."""
         return os.pread(self.fd, max(0, int(self.read_header() or 0) - start), self.start + _DATA + start)
 
+    def free_appended(self, end: int) -> None:
+        """Releases the memory of the data that `append` has added before the position ``end``."""
+        _fallocate(self.fd, _FREE_PAGES, self.start + _DATA, end)
+
     def table(self) -> tuple[int, int]:
         """Returns the file descriptor and offset of a region in this area that `append` does not use."""
         return self.fd, self.start + _DATA + _DATA // 2

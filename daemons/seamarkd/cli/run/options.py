@@ -165,8 +165,7 @@ _OPTIONS = (
         "included_outputs",
         multiple=True,
         metavar="PATH",
-        help="Copy all that is in this directory too, whoever has written it. A file can be named if it is in the "
-        "working or output directory. Can be repeated.",
+        help="Copy this file too, or all that is in this directory, whoever has written it. Can be repeated.",
     ),
     click.option(
         "--exclude-output",

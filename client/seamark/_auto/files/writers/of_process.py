@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from seamark._auto.files.aside import EVENTS, Aside, Piece
+from seamark._auto.files.aside import EVENTS, Aside
 from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
 from seamark._auto.files.writers.rewrites import Rewrites
@@ -23,6 +23,7 @@ from seamark._auto.files.writers.updates import Access, FileUpdates
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.phases import IN_LOOP, ScriptPosition
 from seamark._auto.record.events import Event, Kind, RunRecord, Wrote, only
+from seamark._auto.record.pieces import Piece
 from seamark._worker.connection.notices import tell_user
 
 if TYPE_CHECKING:

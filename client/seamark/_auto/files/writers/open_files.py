@@ -7,12 +7,14 @@ import fcntl
 import os
 import re
 
+from seamark._auto.files.spelling import respelled
+
 _SHARED_MAPPING = re.compile(rb" rw.s [^/\n]*(/[^\n]*)")
 _NO_FILE = re.compile(r"^(?!/)|^/(dev|proc|sys)/|^/memfd:| \(deleted\)$")
 
 
 def open_for_writing() -> dict[str, int]:
-    """Returns the real path and the flags of each file with a writable descriptor, except stdout and stderr."""
+    """Returns the path and the flags of each file with a writable descriptor, except stdout and stderr."""
     found = {}
     with contextlib.suppress(OSError):
         for number in map(int, os.listdir("/proc/self/fd")):
@@ -21,12 +23,12 @@ def open_for_writing() -> dict[str, int]:
                     found[os.readlink(f"/proc/self/fd/{number}")] = flags
             except OSError:  # The descriptor was closed meanwhile.
                 continue
-    return {path: flags for path, flags in found.items() if not _NO_FILE.search(path)}
+    return {respelled(path): flags for path, flags in found.items() if not _NO_FILE.search(path)}
 
 
 def mapped_for_writing() -> set[str]:
     """Returns the files with a writable, shared mapping, which need no descriptor. It takes a few milliseconds."""
     with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:
         paths = map(os.fsdecode, _SHARED_MAPPING.findall(maps.read()))
-        return {path for path in paths if not _NO_FILE.search(path)}
+        return {respelled(path) for path in paths if not _NO_FILE.search(path)}
     return set()

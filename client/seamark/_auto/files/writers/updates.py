@@ -9,17 +9,17 @@ removes in its setup. It names the others, unless ``SEAMARK_OWN_FILES`` says tha
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from seamark._auto.files.aside import BLOCK, Aside, Piece, fill
+from seamark._auto.files.aside import Aside, fill_from
 from seamark._auto.files.writers import databases
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
+from seamark._auto.record.pieces import Piece
 from seamark._base.job_settings import OWN_FILES
 from seamark._worker.connection.notices import some, tell_user
 
@@ -196,8 +196,7 @@ class FileUpdates:
         elif kept.stat().st_size < os.path.getsize(path):
             raise OSError("a shorter file would break the mapping")
         else:
-            with kept.open("rb") as file:
-                fill(path, iter(functools.partial(file.read, BLOCK), b""))
+            fill_from(path, str(kept))
         self._aside.drop(piece)
 
     def _restore(self, path: str, access: Access, content: bytes) -> bool:

@@ -18,6 +18,7 @@ from typing import Any
 
 from seamark._auto.adapters.attaching import is_on
 from seamark._auto.files.aside import Aside
+from seamark._auto.files.spelling import spelled
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import checksum
 from seamark._auto.run.script_run import current_run
@@ -70,7 +71,7 @@ class Files:
         run = current_run()
         for logger, version in zip(self._numbered_loggers(), self._earlier.get("versions", ()), strict=False):
             # A run with a parent continues its logs only if it writes to the same place.
-            path = os.path.realpath(f"{logger.root_dir}/version_{version}")
+            path = spelled(f"{logger.root_dir}/version_{version}")
             is_there = run is None or not run.parent or run.outputs.journal.has(path)
             if type(version) is int and is_there:
                 set_version(logger, version)
@@ -178,7 +179,7 @@ class _Table:
                 start, end = file.tell(), file.seek(0, os.SEEK_END)
             # Only a run under --auto-resume has an end at which the rows could be dropped.
             if run:
-                run.outputs.aside.cut(os.path.realpath(self._path), start, end)
+                run.outputs.aside.cut(spelled(str(self._path)), start, end)
             else:
                 Aside(RunRecord({})).cut(str(self._path), start, end, repeated_from=0)
         self._count, self._writer.metrics = len(rows[1:]), list(map(dict, waiting))

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, major_minor, refuse, suspect_untested
 from seamark._auto.adapters.attributes import SCALARS, Holder
+from seamark._auto.files.spelling import spelled
 from seamark._auto.record.directory import saved_at
 from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
@@ -73,7 +74,9 @@ def _resuming(trainer: Any) -> Iterator[None]:
         elif is_on() or _has_callback(trainer, "AutoResume"):
             with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
                 refuse(why_not(trainer))
-                adapter = hooks.enter_context(TrainerAdapter(_root_of(trainer), _directory_of_command()))
+                adapter = hooks.enter_context(
+                    TrainerAdapter(_root_of(trainer), _directory_of_command(), trainer=trainer)
+                )
                 hooks.enter_context(AsWithoutSeamark(trainer, adapter).attached())
 
     with contextlib.ExitStack() as stack:
@@ -430,7 +433,7 @@ class AsWithoutSeamark(FitLoop):
         self._left_out = given if self._has_state else None
         run = current_run()
         if run and self._left_out:
-            run.before_read(os.path.realpath(given))
+            run.before_read(spelled(os.fspath(given)))
         return None if self._has_state else first
 
     def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:

@@ -42,7 +42,7 @@ def attach() -> None:
             is_attached = False
             with attaching(hooks):
                 refuse(why_not(trainer))
-                adapter = hooks.enter_context(TrainerAdapter(Parts(trainer).directory))
+                adapter = hooks.enter_context(TrainerAdapter(Parts(trainer).directory, trainer=trainer))
                 hooks.enter_context(TitanLoop(trainer, adapter).attached())
                 hooks.enter_context(_streams_keeping_their_position())
                 is_attached = True

@@ -1,0 +1,217 @@
+"""Restores a list's outputs file by file. It replaces only the run's own versions, and otherwise keeps both."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from seamark._auto.files import aside
+from seamark._auto.files.writers.databases import COMPANIONS
+from seamark._auto.sync import disks
+from seamark._auto.sync.comparing import Version, has_content, is_beginning_of, stamp_of, version_at
+from seamark._auto.sync.ledger import Holdings, Restored
+from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
+from seamark._auto.sync.sending import LOGS, signature
+from seamark._auto.sync.unpacking import Outcome, Unpacker
+from seamark._worker.connection.notices import print_line, some, tell_user
+
+MOST_VERSIONS = 8
+LINE_EVERY = 10.0
+
+Wanted = dict[str, tuple[OutputEntry, Version]]
+
+
+class FileKnowledge(NamedTuple):
+    """What the run's record says of an absolute path.
+
+    Attributes:
+        is_log: whether the run only adds to the file's end.
+        is_exclusive: whether the name is the run's alone. That of a table to which it only adds rows is not.
+    """
+
+    is_log: Callable[[str], bool] = lambda path: False
+    is_exclusive: Callable[[str], bool] = lambda path: False
+
+
+@dataclass
+class Restorer:
+    """Restores the entries of ``outputs`` from ``shelf``, and notes the results in ``held`` and ``restored``.
+
+    Attributes:
+        newest: the shelf's last list, which knows further versions of the run's files.
+        is_outdated: whether ``outputs`` is older than the state, so that this host may have the better version.
+        has_found_files: whether any listed file was on this host already.
+    """
+
+    shelf: Shelf
+    working: str
+    knowledge: FileKnowledge
+    held: Holdings
+    restored: Restored
+    outputs: OutputList
+    newest: OutputList
+    is_outdated: bool
+    has_found_files: bool = False
+    _bytes: int = 0
+    _printed_at: float = field(default_factory=time.monotonic)
+
+    @property
+    def host(self) -> int:
+        """The host that has stored the outputs."""
+        return self.shelf.host
+
+    def is_as_left(self, path: str) -> bool:
+        """Whether this host has the very version of a file that the job could not store any more."""
+        with contextlib.suppress(OSError):
+            status = os.stat(self._absolute(path))
+            return self.outputs.left.get(path) == stamp_of(status.st_size, status.st_mtime_ns)
+        return False
+
+    # --- comparing -----------------------------------------------------------------------------------------
+
+    def compare(self, root: str, entries: Mapping[str, OutputEntry], *, is_at_home: bool = False) -> Wanted:
+        """Notes the entries that this host has, and returns the others. It changes no file.
+
+        Args:
+            is_at_home: whether the running job has written to this very directory since the list.
+        """
+        versions = {path: self._version_of(path, entry) for path, entry in entries.items()}
+        wanted: Wanted = {}
+        is_shared = is_at_home and disks.disk_of(self._absolute(root)).is_shared
+        for path, entry in entries.items():
+            version = versions[path]
+            database = versions.get(_database_of(path), Version.MISSING)
+            if database is Version.LATER or (version is Version.MISSING and is_shared):
+                # The job has merged this journal into its database, or has removed the file.
+                continue
+            if version is Version.LATER or (is_at_home and version not in (Version.SAME, Version.MISSING)):
+                self.has_found_files = True
+                self._hold(path, entry)
+                self.held.unsent += [path] if entry.is_own else []
+            elif version is Version.SAME:
+                self.has_found_files |= entry.kind == "file"
+                self._hold(path, entry, is_same=True)
+            else:
+                wanted[path] = entry, version
+        return wanted
+
+    def _version_of(self, path: str, entry: OutputEntry) -> Version:
+        place = self._absolute(path)
+        is_log = entry.is_open or path.endswith(LOGS) or self.knowledge.is_log(place)
+        if later := self.newest.entries.get(path):
+            entry = replace(entry, earlier=(*entry.earlier, later.version))
+        with contextlib.suppress(OSError):
+            return version_at(place, entry, left=self.outputs.left.get(path, ""), is_log=is_log)
+        return Version.UNKNOWN
+
+    def _hold(self, path: str, entry: OutputEntry, *, is_same: bool = False) -> None:
+        """Notes that this host has an output. The machine before may be used again, and keeps this version."""
+        if entry.kind != "directory" and entry.version not in entry.earlier:
+            entry = replace(entry, earlier=(*entry.earlier, entry.version)[-MOST_VERSIONS:])
+        self.held.entries[path] = entry
+        if is_same and entry.kind == "file":
+            with contextlib.suppress(OSError):
+                self.held.signatures[path] = signature(os.stat(self._absolute(path)))
+
+    # --- writing -------------------------------------------------------------------------------------------
+
+    def write(self, root: str, wanted: Wanted) -> None:
+        """Writes a result of `compare`. Raises an OSError if the store or a disk fails."""
+        if not wanted:
+            return
+        prefix = f"{root}/"
+        base = os.path.realpath(self._absolute(root))
+        beside: dict[str, str] = {}
+        moved: list[str] = []
+
+        def on_taken_name(relative: str, place: str, downloaded: str) -> Outcome:
+            path = prefix + relative
+            version = wanted[path][1] if path in wanted else Version.UNKNOWN
+            has_journal = any(os.path.lexists(place + ending) for ending in COMPANIONS)
+            if not has_journal and (version is Version.REPLACEABLE or is_beginning_of(place, downloaded)):
+                aside.replace(place, downloaded)
+                return "written"
+            gives_way = self.knowledge.is_exclusive(self._absolute(path)) and not self.is_outdated and not has_journal
+            second = os.path.join(os.path.dirname(path), aside.keep_both(place, downloaded, gives_way=gives_way))
+            if gives_way:
+                moved.append(second)
+                return "written"
+            beside[path] = second
+            return "in the way"
+
+        unpacker = Unpacker(self.shelf, base, self._count, on_taken_name)
+        first = {path: entry for path, (entry, _) in wanted.items() if _database_of(path) not in wanted}
+        for path in [path for path, entry in first.items() if has_content(self._stored_version(path), entry)]:
+            # An earlier resume has kept both.
+            beside[path] = path + aside.STORED_VERSION
+            del first[path]
+        outcomes = unpacker.unpack({path.removeprefix(prefix): entry for path, entry in first.items()})
+        # The journal of a database belongs beside the version that it was stored with.
+        journals = {path: _name_of_journal(path, beside) for path in wanted if _database_of(path) in wanted}
+        outcomes |= unpacker.unpack({new.removeprefix(prefix): wanted[path][0] for path, new in journals.items()})
+        for path, (entry, _) in wanted.items():
+            self._note(path, entry, outcomes.get(path.removeprefix(prefix)), beside)
+        self._tell(base, [path for path in first if outcomes.get(path.removeprefix(prefix)) == "written"], wanted)
+        self._name_both(moved, list(beside.values()))
+
+    def _stored_version(self, path: str) -> str:
+        place = self._absolute(path)
+        return place + aside.STORED_VERSION if os.path.lexists(place) else ""
+
+    def _note(self, path: str, entry: OutputEntry, outcome: Outcome | None, beside: Mapping[str, str]) -> None:
+        held = self.held
+        restored = self.restored
+        if outcome in ("written", "equal"):
+            self._hold(path, entry, is_same=True)
+            if entry.kind == "file":
+                restored.sizes[path] = entry.size
+                restored.open += [path] if entry.is_open else []
+        elif path in beside:
+            self._hold(beside[path], entry, is_same=True)
+            if self.is_outdated and self.knowledge.is_exclusive(self._absolute(path)):
+                held.unsent.append(path)
+            else:
+                held.absent[path] = entry
+        elif outcome is not None:
+            held.absent[path] = entry
+            if outcome != "in the way":
+                restored.missing.append(path)
+            elif entry.kind != "directory":
+                restored.in_the_way.append(path)
+
+    def _tell(self, base: str, written: list[str], wanted: Wanted) -> None:
+        if count := sum(wanted[path][0].kind == "file" for path in written):
+            print_line(f"restored {count:,} of the run's files in {base}, {self._bytes / 1e6:,.1f} MB")
+        self._bytes = 0
+
+    def _name_both(self, moved: list[str], beside: list[str]) -> None:
+        start = "this machine had other versions of some outputs than the stored ones, so both are kept."
+        if shown := tuple(os.path.normpath(path) for path in moved):
+            tell_user(f"{start} The run continues with the stored ones. The others are {some(shown, ', ')}", shown)
+        if shown := tuple(os.path.normpath(path) for path in beside):
+            tell_user(f"{start} The run continues with this machine's. The stored ones are {some(shown, ', ')}", shown)
+
+    def _absolute(self, path: str) -> str:
+        return os.path.normpath(os.path.join(self.working, path))
+
+    def _count(self, size: int) -> None:
+        self._bytes += size
+        if time.monotonic() > self._printed_at + LINE_EVERY:
+            self._printed_at = time.monotonic()
+            print_line(f"restoring the run's files: {self._bytes / 1e6:,.0f} MB so far")
+
+
+def _database_of(path: str) -> str:
+    """Returns the SQLite database whose journal ``path`` would be, or an empty string."""
+    return next((path.removesuffix(ending) for ending in COMPANIONS if path.endswith(ending)), "")
+
+
+def _name_of_journal(path: str, beside: Mapping[str, str]) -> str:
+    database = _database_of(path)
+    return beside.get(database, database) + path.removeprefix(database)
