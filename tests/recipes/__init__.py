@@ -3,4 +3,7 @@
 ``choices`` turns a seed into a recipe, and ``script`` turns that into a program. ``runners`` start it, on one machine
 or on empty ``machines``. ``trial`` judges the result and reduces a failing recipe, ``trees`` compares the files, and
 ``rollbacks`` measures the repeated steps. ``scripts/test-recipes.sh`` is the command.
+
+For a directory in use, ``in_use`` draws the choices and ``jobs_in_use`` runs the jobs: ``others`` act in ``pauses`` of
+the training, on the ``disks`` of ``sites``. ``uploads`` searches what is stored, and ``ownership`` judges the notes.
 """

@@ -18,12 +18,15 @@ from recipes.choices import (
     PLAIN,
     covering_seeds,
     described,
+    has_host_names,
     is_valid,
     outputs_of,
     packages_for,
     pairs_in,
     recipe_of,
 )
+from recipes.hosts import can_have_names
+from recipes.in_use import in_use_of
 from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
@@ -40,18 +43,20 @@ KEPT = CACHE / "recipes"
 @click.option(
     "--outputs", is_flag=True, help="Also draw two writers of files, and whether each job has an empty machine."
 )
+@click.option("--in-use", is_flag=True, help="As --outputs, and also draw what others do in the working directory.")
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
 @click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
 @click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
 @click.option("--jobs", type=click.IntRange(1, 32), default=4, show_default=True, help="Scripts that run at a time.")
-def main(words, cover, count, outputs, plain, reduces, without_daemons, visible_gpus, show, jobs):
+def main(words, cover, count, outputs, in_use, plain, reduces, without_daemons, visible_gpus, show, jobs):
     """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
 
     \b
       scripts/test-recipes.sh 50000 --count 100              100 new scripts
       scripts/test-recipes.sh 50000 --count 100 --outputs    with gzip, SQLite and so on, and on empty machines
+      scripts/test-recipes.sh 50000 --count 100 --in-use     beside edits, a second run, secrets and so on
       scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
       scripts/test-recipes.sh 17 trainer=no rollback=short   the script that the seed had in release 0.5.0
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
@@ -66,6 +71,10 @@ def main(words, cover, count, outputs, plain, reduces, without_daemons, visible_
             raise click.UsageError(f"{name}={value} is no choice: take one of {', '.join(CHOICES.get(name, CHOICES))}")
     seeds = covering_seeds(seeds[0], cover) if cover else range(seeds[0], seeds[0] + count) if count else seeds
     chosen = {seed: outputs_of(seed) | given if outputs else given for seed in seeds}
+    if in_use:
+        chosen = {seed: in_use_of(seed, **given) for seed in seeds}
+    if without_daemons:
+        chosen = {seed: each | {"hosts": "one"} for seed, each in chosen.items()}
     recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}
     if not recipes:
@@ -79,6 +88,8 @@ def main(words, cover, count, outputs, plain, reduces, without_daemons, visible_
     has_bucket = any(recipe["machines"] == "bucket" for recipe in recipes.values())
     if has_bucket and not shutil.which("weed"):
         raise click.UsageError("machines=bucket needs SeaweedFS: scripts/provision.sh seaweedfs -- COMMAND")
+    if any(map(has_host_names, recipes.values())) and not can_have_names():
+        raise click.UsageError("hosts=two, next_job=renamed and next_job=returned need root and `unshare`")
     covered = set().union(*map(pairs_in, recipes.values()))
     click.echo(f"{len(recipes)} scripts cover {len(covered)} of {len(COMPATIBLE_PAIRS)} compatible pairs of choices")
     with (

@@ -117,9 +117,27 @@ _WRITERS = (
 )
 OUTPUTS = {"writer": _WRITERS.split(), "second_writer": _WRITERS.split(), "machines": ["same", "bucket", "directory"]}
 """The choices that only `outputs_of` draws. Unless ``machines`` is "same", it is all that the next job inherits."""
+_ACTIVITIES = {
+    "edits": "no yes",
+    "private_files": "no yes",
+    "dataset": "no yes",
+    "remarks": "no yes",
+    "git_pull": "no top below",
+    "chmod": "no yes",
+    "second_run": "no yes",
+    "viewer": "no read_only read_write",
+    "dropped_secrets": "no yes",
+    "setup_secret": "no yes",
+    "output_secret": "no variable pem",
+}
+ACTIVITIES = {name: values.split() for name, values in _ACTIVITIES.items()}
+"""What others.py does beside the job, and the secrets that the script writes."""
+_NEXT_JOBS = "usual kept moved copied linked emptied removed renamed returned"
+IN_USE = ACTIVITIES | {"next_job": _NEXT_JOBS.split(), "hosts": ["one", "two"]}
+"""The choices that only in_use.py draws. With ``next_job=usual``, ``machines`` alone says where the next job runs."""
 PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
 """What the writers of a format need beyond the extra ``dev``."""
-_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS
+_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS | IN_USE
 CHOICES = _OF_ALL_TRAINERS | {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
@@ -147,6 +165,16 @@ _CONFLICTS = {
     "second_failure": "failure=no",
     # SIGTERM saves the current step, so nothing is repeated.
     "rollback=long": "failure=no failure=sigterm snapshots=frequent",
+    "next_job": "failure=no",
+    "machines=same": "next_job=kept next_job=emptied next_job=removed next_job=renamed next_job=returned hosts",
+    "output=no": "next_job=linked next_job=emptied next_job=removed remarks",
+    # The script itself would delete the remarks.
+    "output=cleared": "remarks",
+    "next_job=returned": "failure=exception second_failure=no second_failure=exception",
+    # Its checkpoints have absolute paths, and it forgets its best ones if these change.
+    "trainer=lightning": "next_job=moved next_job=copied next_job=linked",
+    # Each host has its own disk, so rank 1 can't load what rank 0 has saved.
+    "hosts": "parallelism=no device=gpu checkpoints=resumed",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -202,6 +230,10 @@ def writers_in(recipe: Recipe) -> set[str]:
     return {recipe["writer"], recipe["second_writer"]} - {"no"}
 
 
+def has_host_names(recipe: Recipe) -> bool:
+    return recipe["hosts"] == "two" or recipe["next_job"] in ("renamed", "returned")
+
+
 def packages_for(recipe: Recipe) -> set[str]:
     return {package for kind, package in PACKAGES.items() if any(kind in writer for writer in writers_in(recipe))}
 
@@ -220,7 +252,7 @@ def described(recipe: Recipe) -> str:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    chosen = [each for each in chosen if each[0] != "second_optimizer" and each[0] not in OUTPUTS]
+    chosen = [each for each in chosen if each[0] != "second_optimizer" and each[0] not in OUTPUTS | IN_USE]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 
 

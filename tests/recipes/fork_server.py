@@ -6,6 +6,7 @@ the ranks get the hooks and the host's memory, and all are restarted after a fai
 
 import atexit
 import contextlib
+import ctypes
 import gc
 import importlib
 import json
@@ -15,6 +16,7 @@ import runpy
 import signal
 import socket
 import socketserver
+import subprocess
 import sys
 import tempfile
 import time
@@ -31,6 +33,8 @@ with warnings.catch_warnings():
         importlib.import_module(module)
 
 PREEMPTED, ABORTED, VANISHED, RESTARTS = 143, 130, 137, 3
+CLONE_NEWNS = 0x20000
+CLONE_NEWUTS = 0x4000000
 
 
 def fork(function, *arguments):
@@ -116,9 +120,18 @@ def run_job(ranks, timeout):
     return code
 
 
+def become_host(setup):
+    """Enters new namespaces, and runs the words of ``Host.setup`` in them."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS | CLONE_NEWUTS):
+        raise OSError(ctypes.get_errno(), "unshare has failed")
+    subprocess.run([*setup, "true"], check=True)
+
+
 class Order(socketserver.StreamRequestHandler):
     def handle(self):
-        directory, ranks, resumes, timeout, variables = json.loads(self.rfile.readline())
+        directory, ranks, resumes, timeout, variables, setup = json.loads(self.rfile.readline())
+        if setup:
+            become_host(setup)
         os.environ.update(variables)
         tempfile.tempdir = None
         os.chdir(directory)

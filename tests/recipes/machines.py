@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from recipes.choices import Recipe
+from recipes.hosts import Host
 
 OTHER_DISK = "/dev/shm"
 """A shared directory is never on the file system of a machine's own disk."""
@@ -33,10 +34,18 @@ def checkpoint_dir(recipe: Recipe) -> Iterator[str]:
         yield f"s3://bucket/{secrets.token_hex(8)}" if recipe["machines"] == "bucket" else ""
 
 
+def variables_of(disk: str, recipe: Recipe) -> dict[str, str]:
+    """The variables of a job that keeps its local files in this directory."""
+    return dict.fromkeys(LOCAL_PLACES, disk) | ({"SEAMARK_SAVE_EVERY": str(SAVE_EVERY)} if vanishes(recipe) else {})
+
+
 @contextmanager
-def empty_machine(home: Path, recipe: Recipe) -> Iterator[dict[str, str]]:
-    """Replaces ``home/work`` with a copy of the inputs, and yields the variables of a job that has no other files."""
+def unused_host(home: Path, recipe: Recipe) -> Iterator[Host]:
+    """The host of a job that nobody else works on. An empty machine has only a copy of the inputs in ``home/work``."""
+    if recipe["machines"] == "same":
+        yield Host(home / "work", {})
+        return
     shutil.rmtree(home / "work")
     shutil.copytree(home / "inputs", home / "work")
     with tempfile.TemporaryDirectory(prefix="seamark-") as disk:
-        yield dict.fromkeys(LOCAL_PLACES, disk) | ({"SEAMARK_SAVE_EVERY": str(SAVE_EVERY)} if vanishes(recipe) else {})
+        yield Host(home / "work", variables_of(disk, recipe))

@@ -39,6 +39,9 @@ def _after_update(optimizer, *_):
     weights = (getattr(weight, "_local_tensor", weight) for weight in optimizer.param_groups[0]["params"])
     checksum = zlib.crc32(b"".join(weight.detach().cpu().numpy().tobytes() for weight in weights))
     _append("updates", UPDATE.format(os.getpid(), checksum))
+    pause = RECORDS / f"pause-{_updates()}"
+    while RANK == 0 and pause.exists():
+        time.sleep(0.01)
     if (pace := RECORDS / "pace").exists():
         time.sleep(float(pace.read_text()))
 

@@ -9,12 +9,13 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from recipes import made_up_secrets
 from recipes.choices import Recipe
-from recipes.machines import empty_machine
+from recipes.hosts import Host
 from seamark._base.environment import CHECKPOINT_DIR
 from support.buckets import seaweedfs
 from support.checkout import ROOT
@@ -36,8 +37,33 @@ def ranks_of(recipe: Recipe) -> int:
     return 1 if recipe["parallelism"] == "no" else 2
 
 
+def _secrets_of(recipe: Recipe) -> dict[str, str]:
+    return made_up_secrets.VARIABLES if recipe["setup_secret"] != "no" or recipe["output_secret"] != "no" else {}
+
+
+def _attend(runs: Sequence[Run], records: Path) -> int:
+    """Stops the commands of all hosts as the script requests, and returns the job's exit code."""
+    sigterm = records / "sigterm"
+    loss = records / "vanish"
+
+    def is_over() -> bool:
+        return loss.exists() or all(run.process.poll() is not None for run in runs)
+
+    wait_for("the job", lambda: is_over() or sigterm.exists(), TIMEOUT)
+    if not loss.exists():
+        for run in runs:
+            run.process.terminate()
+    # One rank may lose the machine while the job stops.
+    wait_for("the end of the job", is_over, TIMEOUT)
+    if loss.exists():
+        for run in runs:
+            vanish(run.env["XDG_STATE_HOME"])
+        return VANISHED
+    return next(filter(None, [run.finish() for run in runs]), 0)
+
+
 class Runners:
-    """Each method runs ``home/train.py`` in ``home/work``, appends to ``home/terminal``, and returns the exit code."""
+    """Each method runs ``home/train.py`` on its hosts, appends to ``home/terminal``, and returns the exit code."""
 
     def __init__(self, home: Path, stack: ExitStack, *, has_daemons: bool, simulates: bool) -> None:
         self._prefixes = PREFIXES if simulates else PREFIXES | {"gpu": ()}
@@ -47,53 +73,48 @@ class Runners:
         self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
 
     def run_plainly(self, home: Path, recipe: Recipe) -> int:
-        return self._fork(home, recipe, {}, resumes=False)
+        return self._fork(recipe, Host(home / "work", {}), {}, resumes=False)
 
-    def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str) -> int:
-        """With ``checkpoint_dir``, the job runs on an empty machine."""
-        with empty_machine(home, recipe) if checkpoint_dir else nullcontext({}) as variables:
-            try:
-                if not self._cluster:
-                    variables |= {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}
-                    return self._fork(home, recipe, variables, resumes=True)
-                if not checkpoint_dir:
-                    return self._submit(home, recipe, self._cluster.env)
-                env = os.environ | self._variables | variables
-                return self._submit(home, recipe, env, "--standalone", "--checkpoint-dir", checkpoint_dir)
-            finally:
-                for request in ("sigterm", "vanish"):
-                    (home / "records" / request).unlink(missing_ok=True)
+    def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
+        """With ``checkpoint_dir``, the job has daemons of its own."""
+        try:
+            if self._cluster:
+                return self._submit(home, recipe, checkpoint_dir, hosts)
+            (host,) = hosts
+            return self._fork(recipe, host, {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}, resumes=True)
+        finally:
+            for request in ("sigterm", "vanish"):
+                (home / "records" / request).unlink(missing_ok=True)
 
-    def _submit(self, home: Path, recipe: Recipe, env: dict[str, str], *options: str) -> int:
-        path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
-        prefix = (*self._prefixes[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
-        options += ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume")
+    def _submit(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
+        options = ["--standalone"] if checkpoint_dir and len(hosts) == 1 else []
+        options += ["--checkpoint-dir", checkpoint_dir] if checkpoint_dir else []
+        options += ["--nproc-per-node", str(ranks_of(recipe) // len(hosts)), "--auto-resume"]
         # One import for all processes of the job, where the default has one for each rank and each standby.
         modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
-        options += ("--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}")
-        more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "prefix": prefix, "quiet": False}
-        sigterm, loss = home / "records/sigterm", home / "records/vanish"
-        with closing(Run(home, *options, env=env, **more)) as run:
+        options += ["--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}"]
+        path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
+        usual = os.environ | self._variables if checkpoint_dir else self._cluster.env
+        more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "quiet": False}
+        with ExitStack() as stack:
+            terminal = stack.enter_context((home / "terminal").open("a"))
+            runs = []
+            for number, host in enumerate(hosts):
+                prefix = (*host.prefix, *self._prefixes[recipe["device"]])
+                prefix += ("env", "--chdir", str(host.work), f"PYTHONPATH={path}")
+                env = usual | _secrets_of(recipe) | host.variables
+                run = Run(home / f"host-{number}", *options, env=env, prefix=prefix, **more)
+                runs.append(stack.enter_context(closing(run)))
             try:
-                wait_for(
-                    "the job", lambda: run.process.poll() is not None or sigterm.exists() or loss.exists(), TIMEOUT
-                )
-                if not loss.exists():
-                    run.process.terminate()
-                # One rank may lose the machine while the job stops.
-                wait_for("the end of the job", lambda: run.process.poll() is not None or loss.exists(), TIMEOUT)
-                if loss.exists():
-                    vanish(env["XDG_STATE_HOME"])
-                    return VANISHED
-                return run.finish()
+                return _attend(runs, home / "records")
             finally:
-                with (home / "terminal").open("a") as terminal:
-                    terminal.write(run.text())
+                terminal.writelines(run.text() for run in runs)
 
-    def _fork(self, home: Path, recipe: Recipe, variables: dict[str, str], *, resumes: bool) -> int:
+    def _fork(self, recipe: Recipe, host: Host, variables: dict[str, str], *, resumes: bool) -> int:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
             connection.connect(self._fork_server(recipe["device"], recipe["trainer"]))
-            order = [str(home / "work"), ranks_of(recipe), resumes, TIMEOUT, variables]
+            variables = variables | _secrets_of(recipe) | host.variables
+            order = [str(host.work), ranks_of(recipe), resumes, TIMEOUT, variables, host.setup]
             print(json.dumps(order), file=stream, flush=True)
             return int(stream.readline())
 

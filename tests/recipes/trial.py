@@ -6,13 +6,17 @@ import json
 import random
 import re
 import shutil
+import textwrap
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from recipes import machines, probe
 from recipes.choices import PLAIN, Recipe, is_valid, writers_in
+from recipes.in_use import is_in_use
+from recipes.jobs_in_use import JobsInUse
+from recipes.ownership import Ownership, is_about_ownership
 from recipes.rollbacks import Rollback, rollbacks
 from recipes.runners import PREEMPTED, VANISHED, Runners, ranks_of
 from recipes.script import script_of, statements, with_calls
@@ -53,6 +57,14 @@ class Verdict(NamedTuple):
         return self.kind not in ("same", "named", "documented limit")
 
 
+class Outcome(NamedTuple):
+    """The end of a trial's jobs: the last exit code, the files of others, and the verdict if any has come to harm."""
+
+    code: int
+    of_others: Collection[str] = ()
+    harm: Verdict | None = None
+
+
 def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdict:
     """The seed chooses the lines of the failures. The runs' files are in ``home/plain`` and ``home/job``."""
     script, plain, job = script_of(recipe), home / "plain", home / "job"
@@ -65,7 +77,11 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
     if recipe["rollback"] == "long":
         share = random.Random(f"{seed} slow").uniform(0, 0.15)
         (job / "records/slow-from").write_text(str(int(share * len(_records(plain, "updates-0")))))
-    code = _run_jobs(runners, job, recipe, updates=len(_records(plain, "updates-0")))
+    if machines.vanishes(recipe):
+        (job / "records/pace").write_text(str(machines.TRAINING_SECONDS / len(_records(plain, "updates-0"))))
+    code, of_others, harm = _run_in_use(runners, job, recipe, seed) if is_in_use(recipe) else _run(runners, job, recipe)
+    if harm:
+        return harm
     if recipe["split"] == "unseeded":
         _prepare(plain, recipe, visited)
         for rank in range(ranks_of(recipe)):
@@ -75,7 +91,8 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
         # With another split, the script may take other branches.
         assert len(_records(job, "failures-*")) == len(failures), "a planned failure has not happened"
     failure = Verdict("the job fails", f"exit code {code}: {_last_error(job)}")
-    verdict = failure if code else max([*_differences(plain, job, recipe), Verdict()], key=lambda each: each.is_failure)
+    verdicts = [failure] if code else [*_differences(plain, job, recipe, of_others), Verdict()]
+    verdict = max(verdicts, key=lambda each: each.is_failure)
     # Of a failed job, only the reason for its end counts.
     said = re.findall("the run has not finished.*", (job / "terminal").read_text()) if code else _warnings(job)
     for name, limit in LIMITS.items():
@@ -125,14 +142,41 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     (home / "train.py").write_text(script)
 
 
-def _run_jobs(runners: Runners, job: Path, recipe: Recipe, updates: int) -> int:
+def _run(runners: Runners, job: Path, recipe: Recipe) -> Outcome:
+    def run_next(checkpoint_dir: str) -> int:
+        with machines.unused_host(job, recipe) as host:
+            return runners.run_job(job, recipe, checkpoint_dir, [host])
+
+    return Outcome(_run_jobs(run_next, recipe))
+
+
+def _run_in_use(runners: Runners, job: Path, recipe: Recipe, seed: int) -> Outcome:
+    with JobsInUse(runners, job, recipe, seed) as jobs:
+        try:
+            code = _run_jobs(jobs.run_next, recipe)
+        except AssertionError:
+            # git refuses to pull over the files that a job has overwritten or brought along.
+            if not (harm := _harm(jobs)):
+                raise
+            return Outcome(1, jobs.of_others, harm)
+        if not (harm := _harm(jobs)):
+            jobs.gather()
+        return Outcome(code, jobs.of_others, harm)
+
+
+def _harm(jobs: JobsInUse) -> Verdict | None:
+    for kind, names in (("overwritten file", jobs.overwritten), ("uploaded file", jobs.uploaded)):
+        if names:
+            return Verdict(kind, textwrap.shorten(", ".join(sorted(names)), 200))
+    return None
+
+
+def _run_jobs(run_next: Callable[[str], int], recipe: Recipe) -> int:
     """Repeats the command after each preemption and each lost machine, and returns the last exit code."""
     kinds = _failure_kinds(recipe)
-    if machines.vanishes(recipe):
-        (job / "records/pace").write_text(str(machines.TRAINING_SECONDS / updates))
     with machines.checkpoint_dir(recipe) as checkpoint_dir:
         for _ in range(1 + kinds.count("sigterm") + kinds.count("vanish")):
-            if (code := runners.run_job(job, recipe, checkpoint_dir)) not in (PREEMPTED, VANISHED):
+            if (code := run_next(checkpoint_dir)) not in (PREEMPTED, VANISHED):
                 break
     return code
 
@@ -154,9 +198,16 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
         needs_run = recipe["output"] != "no" or recipe["handler"] != "no" or recipe["log"] in APPENDED
         needs_run |= bool(writers_in(recipe))
         first = min(5, last) if kind == "sigterm" and (needs_run or recipe["trainer"] != "no") else 0
+        if is_in_use(recipe) and kind in ("sigterm", "vanish"):
+            # The job has to pause for the others, and to take a checkpoint after that.
+            first = min(max(5, last // 2 if kind == "vanish" else 0), last)
         if recipe["rollback"] == "long" and number == 0:
             # The last step has a snapshot.
             first, lines = int(0.8 * last), [(line, updates) for line, updates in lines if updates < last - 1]
+        # Before a return to the first machine, the job on the second one has to train too.
+        stay = min(8, last // 5) if recipe["next_job"] == "returned" and number == 0 else 0
+        if stay:
+            lines = [(line, updates) for line, updates in lines if updates <= max(first + 1, last - stay)]
         early = Counter(line for line, updates in lines if updates < max(first, earliest))
         visits = Counter(line for line, _ in lines) - early
         lots = {
@@ -167,17 +218,26 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
         line = min(lots, key=lots.get)
         visit = early[line] + int(share * visits[line])
         calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + visit})'
-        if recipe["rollback"] == "long":
+        if recipe["rollback"] == "long" or stay:
             # An earlier failure would add snapshots. Visits count across restarts, so this one often hits the replay.
             earliest = [updates for each, updates in lines if each == line][visit]
+            if stay:
+                earliest = min(earliest + stay, last)
     return calls
 
 
-def _differences(plain: Path, job: Path, recipe: Recipe) -> Iterator[Verdict]:
+def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[str]) -> Iterator[Verdict]:
     wanted, found = _results(plain), _results(job)
     if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
         yield Verdict("other result", f"{names[0]} and {len(names) - 1} more")
-    wanted, found, warnings = tree_of(plain), tree_of(job), _warnings(job) - _warnings(plain)
+    reference = tree_of(plain)
+    notes = _warnings(job) - _warnings(plain)
+    may_keep_versions = machines.vanishes(recipe) and recipe["next_job"] != "usual"
+    ownership = Ownership(reference, of_others, may_keep_versions=may_keep_versions)
+    wanted = ownership.tree_of_run(reference, ())
+    found = ownership.tree_of_run(tree_of(job), notes)
+    of_ownership = set(filter(is_about_ownership, notes))
+    warnings = notes - of_ownership
     # Only a writer that can't be continued, or the loss of a machine, excuses a file.
     excuses = warnings if recipe["machines"] != "same" else set(filter(OF_WRITERS.search, warnings))
     if names := unnamed(wanted, found, excuses):
@@ -187,6 +247,9 @@ def _differences(plain: Path, job: Path, recipe: Recipe) -> Iterator[Verdict]:
     for warning in sorted(warnings):
         if not OF_WRITERS.search(warning) and not any(is_named(name, {warning} & excuses) for name in names):
             yield Verdict("warning", warning)
+    for note in sorted(of_ownership):
+        if recipe["machines"] == "same" or not ownership.is_expected(note):
+            yield Verdict("warning", note)
     wanted, found = (_records(home, "compilations-0") for home in (plain, job))
     if recipe["failure"] == "no" and wanted != found:
         yield Verdict("more compilations", f"{found} instead of {wanted}")
