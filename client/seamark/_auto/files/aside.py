@@ -249,6 +249,11 @@ def replace(path: str, restored: str) -> None:
     os.replace(restored, path)
 
 
+def remove_stored_version(path: str, *, is_folder: bool = False) -> None:
+    """Deletes a file that the script has removed on another machine, or such a folder if it is empty."""
+    (os.rmdir if is_folder else os.unlink)(path)
+
+
 def keep_both(path: str, restored: str, *, gives_way: bool) -> str:
     """Keeps the file ``restored``, and the one that has its name ``path``. Returns the second name.
 

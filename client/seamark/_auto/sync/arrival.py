@@ -144,6 +144,7 @@ class Arrival:
             if not is_at_home:
                 self._restored.roots.append(self._real(root))
             self._restore_root(restorer, root, inside, named, is_at_home=is_at_home)
+        restorer.remove_outdated({path: each for path, each in outputs.removed.items() if self._may_remove(path, each)})
         if restorer.has_found_files:
             self._adopt_tails(newest.tails)
         if not at_home or len(at_home) < len(outputs.roots):
@@ -151,6 +152,10 @@ class Arrival:
         for path in outputs.missing:
             (self._held.unsent if restorer.is_as_left(path) else self._restored.missing).append(path)
         self._restored.left_out += [path for path in outputs.left_out if not os.path.lexists(self._real(path))]
+
+    def _may_remove(self, path: str, entry: OutputEntry) -> bool:
+        is_in_root = any(path.startswith(f"{root}/") for root in self._held.roots)
+        return is_in_root and _is_plain(path) and is_allowed(path, entry)
 
     def _read(self, shelf: Shelf, names: list[ListName], moment: Moment | None) -> tuple[ListName | None, OutputList]:
         """Returns the list for ``moment``, or an earlier one if that is damaged."""
@@ -190,7 +195,7 @@ class Arrival:
             return roots[folder]
 
         for path, entry in outputs.entries.items():
-            if path.startswith("./") and "/../" not in f"{path}/" and "//" not in path and "\0" not in path:
+            if path.startswith("./") and _is_plain(path):
                 root = root_of(path if entry.kind == "directory" else os.path.dirname(path))
             else:
                 root = next((each for each in outside if path.startswith(f"{each}/")), "")
@@ -315,6 +320,11 @@ class Arrival:
                 f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "
                 "reads them first, name that directory with --include-output"
             )
+
+
+def _is_plain(path: str) -> bool:
+    """Whether a listed path has no part that could lead elsewhere."""
+    return "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")[1:])
 
 
 def _inside(paths: Iterable[str], root: str) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,6 +26,7 @@ class Holdings(msgspec.Struct):
         signatures: for each of these, the result of `sending.signature` while it had the stored content.
         unsent: the outputs that an earlier job has left on this disk, and that may differ from the stored ones.
         absent: the outputs that were not restored, and stay in the lists.
+        removed: as in an ``OutputList``.
         roots, absent_roots: the directories that are searched for outputs, and those that were not restored.
         foreign: the files that processes outside of the job were seen writing.
         secrets: the files in which a secret was found.
@@ -40,6 +42,7 @@ class Holdings(msgspec.Struct):
     absent: dict[str, OutputEntry] = {}
     roots: list[str] = []
     absent_roots: list[str] = []
+    removed: dict[str, OutputEntry] = {}
     foreign: set[str] = set()
     secrets: set[str] = set()
     unsure: set[str] = set()
@@ -77,12 +80,27 @@ class Restored(msgspec.Struct):
     resumed_at: Moment | None = None
 
 
-def training_periods(marks: Sequence[tuple[int, bool, float]]) -> list[Period]:
-    """Returns when code after the setup has run, given each process's attempt, whether it trains, and since when."""
+class Mark(NamedTuple):
+    """Says that a process has begun its setup code, or a training loop.
+
+    Attributes:
+        at: when it has done so. For a training loop, that is when the script has entered it.
+        updated_at: when the loop was recorded. By then, each rank has finished its setup code.
+    """
+
+    attempt: int
+    trains: bool
+    at: float
+    updated_at: float = 0.0
+
+
+def training_periods(marks: Sequence[Mark], *, is_strict: bool = False) -> list[Period]:
+    """Returns when code after the setup may have run. With ``is_strict``, no setup code has run in these periods."""
     periods = []
-    for attempt in sorted({attempt for attempt, trains, _ in marks if trains}):
-        start = min(at for other, trains, at in marks if other == attempt and trains)
-        periods.append((start - CLOCK_TICK, min((at for other, _, at in marks if other > attempt), default=math.inf)))
+    for attempt in sorted({mark.attempt for mark in marks if mark.trains}):
+        own = [mark for mark in marks if mark.attempt == attempt and mark.trains]
+        start = min(mark.updated_at if is_strict else mark.at - CLOCK_TICK for mark in own)
+        periods.append((start, min((mark.at for mark in marks if mark.attempt > attempt), default=math.inf)))
     return periods
 
 
@@ -119,12 +137,12 @@ class Ledger:
         """Replaces the holdings or the result of the restore. Call it within `locked`."""
         (self._holdings if isinstance(value, Holdings) else self._restored).write_header(encoded(value))
 
-    def mark(self, attempt: int, at: float, *, trains: bool) -> None:
-        """Notes when a process has begun its setup code, or its first training loop."""
+    def mark(self, mark: Mark) -> None:
+        """Adds a mark of this host."""
         with contextlib.suppress(OSError), self._times.locked():
-            self._times.append(b"%d %d %f\n" % (attempt, trains, at))
+            self._times.append(b"%d %d %f %f\n" % mark)
 
-    def marks(self) -> list[tuple[int, bool, float]]:
-        """Returns the arguments of all calls of `mark` on this host."""
+    def marks(self) -> list[Mark]:
+        """Returns all marks of this host."""
         lines = map(bytes.split, self._times.read_appended(0).splitlines())
-        return [(int(attempt), trains == b"1", float(at)) for attempt, trains, at in lines]
+        return [Mark(int(attempt), trains == b"1", *map(float, times)) for attempt, trains, *times in lines]

@@ -77,6 +77,7 @@ class OutputList(msgspec.Struct):
         tails: which bytes the run has appended to its logs, from ``Tails.export``.
         job, disks: a checksum of the job that has written the list, and the ``Disk.identity`` of each root.
         left: the size and the time of each file that is newer on the host's disk than its entry.
+        removed: the outputs that the script has removed, and that an earlier machine may still have.
         left_out: the files of the run that don't travel, such as possible secrets.
     """
 
@@ -89,6 +90,7 @@ class OutputList(msgspec.Struct):
     job: int = 0
     disks: dict[str, str] = {}
     left: dict[str, str] = {}
+    removed: dict[str, OutputEntry] = {}
     left_out: list[str] = []
 
     @property

@@ -22,7 +22,7 @@ from seamark._auto.record.events import Event, RunRecord, Writing, Wrote, only
 from seamark._auto.record.names import checksum
 from seamark._auto.sync import compile_cache, secret_files
 from seamark._auto.sync.arrival import Arrival
-from seamark._auto.sync.ledger import Ledger
+from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.restoring import FileKnowledge
@@ -68,7 +68,7 @@ class Travel:
         self.description = ""
         self.local_ranks: list[int] = []
         self.ledger = Ledger(launched.job_memory() or HostMemory.private(), number)
-        self.ledger.mark(int(record.restarts), time.time(), trains=False)
+        self.ledger.mark(Mark(int(record.restarts), trains=False, at=time.time()))
         self.order = OutputOrder("", working, area, dict(record.roots), record.program, number)
         self.order.seed, self.order.copies_all = os.environ.get(AUTO_RESUME, ""), bool(COPY_OUTPUTS.read())
         self.order.environ = {LOOPS_DIRECTORY: os.environ.get(LOOPS_DIRECTORY, "")}
@@ -142,10 +142,18 @@ class Travel:
         if output and not is_url(output):
             self.order.named.append(folder := self._named(output, os.getcwd()))
             self.before_write(folder)
-        self.ledger.mark(int(self._record.restarts), since, trains=True)
+        record = self._record
+        self.ledger.mark(Mark(int(record.restarts), trains=True, at=since, updated_at=time.time()))
+        events = record.read(only_host=True)
+        # The record counts what the loop has written before its first update as the setup code's.
+        for event in only(Wrote, events):
+            is_of_loop = record.is_present(event) and event.rank == record.rank and event.at > round(since, 3)
+            if is_of_loop and not event.stage and event.kind not in ("directory", "link"):
+                path = record.absolute(event.path)
+                self.write_log.add("linked" if os.path.islink(path) else "wrote", path)
         if self._arrival is None:
             Arrival(self.ledger, directory, self.order.working).begin_without_outputs()
-        places = self.order.places(Journal(self._record.read(only_host=True), self._record.absolute))
+        places = self.order.places(Journal(events, record.absolute))
         return [path for path, travels in places.items() if travels]
 
     def note_environment(self) -> None:

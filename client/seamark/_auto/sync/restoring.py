@@ -112,7 +112,7 @@ class Restorer:
 
     def _hold(self, path: str, entry: OutputEntry, *, is_same: bool = False) -> None:
         """Notes that this host has an output. The machine before may be used again, and keeps this version."""
-        if entry.kind != "directory" and entry.version not in entry.earlier:
+        if entry.version not in entry.earlier:
             entry = replace(entry, earlier=(*entry.earlier, entry.version)[-MOST_VERSIONS:])
         self.held.entries[path] = entry
         if is_same and entry.kind == "file":
@@ -159,6 +159,17 @@ class Restorer:
             self._note(path, entry, outcomes.get(path.removeprefix(prefix)), beside)
         self._tell(base, [path for path in first if outcomes.get(path.removeprefix(prefix)) == "written"], wanted)
         self._name_both(moved, list(beside.values()))
+
+    def remove_outdated(self, removed: Mapping[str, OutputEntry]) -> None:
+        """Deletes the stored versions that this host still has of outputs which the script has removed elsewhere."""
+        for path, entry in sorted(removed.items(), reverse=True):
+            self.held.removed[path] = entry
+            place = self._absolute(path)
+            with contextlib.suppress(OSError):
+                if entry.kind == "directory":
+                    aside.remove_stored_version(place, is_folder=True)
+                elif version_at(place, replace(entry, size=-1)) is Version.REPLACEABLE:
+                    aside.remove_stored_version(place)
 
     def _stored_version(self, path: str) -> str:
         place = self._absolute(path)

@@ -58,7 +58,7 @@ class Selection:
 
     Attributes:
         roots: the directories with the run's files, each with whether these travel from this host.
-        periods: when the job's code after the setup has run, by this host's clock.
+        periods, strict_periods: the results of ``training_periods``, by this host's clock.
         clock_leads: by how many seconds the clock of a file server is ahead of that one, for each device.
         named: the output directories of trainers.
         script_folder: the folder of the script.
@@ -75,6 +75,7 @@ class Selection:
     working: str
     roots: Mapping[str, bool]
     periods: Sequence[Period]
+    strict_periods: Sequence[Period]
     clock_leads: Mapping[int, float] = field(default_factory=dict)
     named: Collection[str] = ()
     script_folder: str = ""
@@ -137,7 +138,7 @@ class Selection:
             if root and not needs_change:
                 self._found.unreadable.add(path)
             return
-        if needs_change and (not root or not self._has_changed(status) or self._is_in_cache(path, root)):
+        if needs_change and (not root or not self._has_changed(path, status) or self._is_in_cache(path, root)):
             return
         if root and (root == self.working or not is_broad(root, self.working) or self.barriers.is_included(path)):
             self._take(path, status, is_seen=True)
@@ -268,7 +269,7 @@ class Selection:
                     continue
                 with contextlib.suppress(OSError):
                     inner = entry.stat(follow_symlinks=False)
-                    has_changed = self._has_changed(inner)
+                    has_changed = self._has_changed(entry.path, inner)
                     if not stat.S_ISDIR(inner.st_mode):
                         if has_changed and not self._is_kept_from_folder(entry.path):
                             yield entry.path, inner
@@ -278,7 +279,7 @@ class Selection:
     def _unknown_entries(self, folder: str, status: os.stat_result, room: int) -> list[os.DirEntry[str]]:
         """Returns up to ``room`` entries of a folder for which nothing is decided yet."""
         # A dataset has too many files to look at each, and a new file would have changed its folder.
-        is_sampled = not self._has_changed(status) and not self.takes_strays
+        is_sampled = not self._has_changed(folder, status) and not self.takes_strays
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             unknown = (entry for entry in listing if not self._is_decided(entry))
             entries = list(itertools.islice(unknown, min(room, LARGE_FOLDER) if is_sampled else room))
@@ -290,11 +291,12 @@ class Selection:
         is_output = path in self._found.outputs and not entry.is_dir(follow_symlinks=False)
         return is_output or path in self._walked or path in self.roots
 
-    def _has_changed(self, status: os.stat_result) -> bool:
+    def _has_changed(self, path: str, status: os.stat_result) -> bool:
         # A copy may keep the time of its source, but chmod changes the other time too.
         times = (status.st_mtime, status.st_ctime) if self.takes_strays else (status.st_mtime,)
         lead = self.clock_leads.get(status.st_dev, 0.0)
-        return any(start <= at - lead <= end for start, end in self.periods for at in times)
+        periods = self.strict_periods if path in self.ownership.of_setup else self.periods
+        return any(start <= at - lead <= end for start, end in periods for at in times)
 
 
 def _is_beside_home(path: str, working: str) -> bool:

@@ -32,6 +32,7 @@ ROUNDS, PAUSE = 3, 0.2
 """How often a file that is being written is read, and the seconds in between."""
 LIST_EVERY = 3.0
 """The seconds between the lists of an upload that the machine's end may cut short."""
+MOST_REMOVED = 1_000
 LOGS = (".log", ".wandb")
 """The endings of the logs that libraries write."""
 
@@ -126,7 +127,7 @@ class Sender:
         held, found, changed = self._held, self._found, []
         were_open = {path for path, entry in held.entries.items() if entry.is_open}
         held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
-        held.entries = {path: each for path, each in held.entries.items() if self._stays(path) and self._has(each)}
+        self._drop_removed()
         held.signatures = {path: each for path, each in held.signatures.items() if path in held.entries}
         for path, status in found.items():
             if not stat.S_ISREG(status.st_mode):
@@ -154,8 +155,19 @@ class Sender:
                 return
             time.sleep(PAUSE)
 
-    def _stays(self, path: str) -> bool:
-        return path in self._found or self._survey.is_still_wanted(self._survey.absolute(path))
+    def _drop_removed(self) -> None:
+        """Drops the entries whose files have vanished under this job, and those whose chunks are not stored."""
+        held = self._held
+        survey = self._survey
+        for path, entry in list(held.entries.items()):
+            if path not in self._found and not survey.is_still_wanted(survey.absolute(path)):
+                del held.entries[path]
+                if entry.earlier and not os.path.lexists(survey.absolute(path)):
+                    held.removed[path] = OutputEntry(entry.kind, 0, 0, earlier=entry.earlier)
+            elif not self._has(entry):
+                del held.entries[path]
+        removed = [(path, entry) for path, entry in held.removed.items() if path not in self._found]
+        held.removed = dict(removed[-MOST_REMOVED:])
 
     def _set_entry(self, path: str, entry: OutputEntry) -> None:
         before = self._held.entries.get(path)
@@ -314,6 +326,7 @@ class Sender:
             job=order.job_checksum,
             disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
             left=self._unstored_stamps(),
+            removed=held.removed,
             left_out=sorted(map(survey.portable, survey.findings.secrets | survey.findings.left_out)),
         )
         self._shelf.write(name, outputs)

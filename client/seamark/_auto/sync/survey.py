@@ -12,7 +12,7 @@ from seamark._auto.files.spelling import respelled
 from seamark._auto.record import names
 from seamark._auto.record.events import RunRecord
 from seamark._auto.sync import disks
-from seamark._auto.sync.ledger import Holdings, Ledger, training_periods
+from seamark._auto.sync.ledger import Holdings, Ledger, Mark, training_periods
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.ownership import Ownership
 from seamark._auto.sync.places import Barrier, Barriers
@@ -61,7 +61,7 @@ class Survey:
         self.ownership = Ownership(self.journal, held.sightings, map(self.absolute, known))
         self._selection = self._selection_for(places, ledger)
         self.findings = self._selection.find()
-        is_in_setup = not max(ledger.marks(), default=(0, True))[1]
+        is_in_setup = not max(ledger.marks(), default=Mark(0, trains=True, at=0.0)).trains
         self.moved = self._moved_aside() if is_in_setup else {}
         self.findings.outputs |= {path: os.lstat(kept) for path, kept in self.moved.items()}
 
@@ -106,6 +106,7 @@ class Survey:
             order.working,
             places,
             training_periods(ledger.marks()),
+            training_periods(ledger.marks(), is_strict=True),
             clock_leads=disks.clock_leads(self.roots),
             named=order.named,
             script_folder=order.script_folder,
