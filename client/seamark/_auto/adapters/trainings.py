@@ -287,7 +287,7 @@ class RecordedTraining(TrainerRecord):
         script = self._script
         number = self._event.number
         if not self.is_last_saved:
-            script.repeat_steps()
+            script.repeat_steps(saved or {})
             return
         if script.travel and (self._is_of_parent or (saved is None and not number)):
             script.travel.start_over()

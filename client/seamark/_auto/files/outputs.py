@@ -136,6 +136,12 @@ class Outputs:
         """Warns about the files written since `begin_rerun`."""
         self.rerun.warn(self.journal, {os.getcwd(), *self.hidden.made_again})
 
+    def repeat_steps(self, saved: Metadata) -> None:
+        """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
+        self.writers.after_earlier_loop()
+        if "levels" in saved:
+            self._hide_later_files(saved, saved.get("taken_at", math.inf))
+
     def at_snapshot(self) -> Metadata:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
         sizes = self.logs.sizes()

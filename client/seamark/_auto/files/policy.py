@@ -128,7 +128,8 @@ class PolicyRow(NamedTuple):
     action: Action
 
 
-_HIDING = (*REPEATED_CODE, RunPhase.TRAINING)
+_STEPPING = (RunPhase.TRAINING, RunPhase.REPEATED_STEPS)
+_HIDING = (*REPEATED_CODE, *_STEPPING)
 _SAME_WEIGHTS = (*REPEATED_CODE, RunPhase.SEEKING, RunPhase.REPEATED_STEPS)
 _AFTER_SETUP = (*IN_LOOP, *AFTER_ANY_LOOP)
 _OVERWRITE = (Operation.WRITE, Operation.SAVE, Operation.TRUNCATE)
@@ -136,7 +137,7 @@ _TAKE_AWAY = (Operation.REMOVE, Operation.RENAME, Operation.REPLACE)
 
 ROWS = (
     # The script sees what it saw the first time. It looks for a marker by name, so only listings omit that.
-    PolicyRow((RunPhase.TRAINING,), FileKind.MARKER, (Operation.LOOK,), Action.PASS),
+    PolicyRow(_STEPPING, FileKind.MARKER, (Operation.LOOK,), Action.PASS),
     PolicyRow(_HIDING, FileKind.FUTURE, (Operation.LOOK, Operation.LIST), Action.HIDE),
     PolicyRow(REPEATED_CODE, FileKind.FUTURE, (Operation.READ,), Action.HIDE),
     PolicyRow((RunPhase.REPEATED_AFTER_LOOP,), FileKind.FUTURE, (Operation.LOAD,), Action.PASS),

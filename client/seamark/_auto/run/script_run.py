@@ -417,10 +417,10 @@ class ScriptRun:
             self.outputs.begin_rerun(snapshot_at)
         self._report(RunEvent.CODE_RERUNS)
 
-    def repeat_steps(self) -> None:
-        """Lets a restored loop before the interrupted one run to its end."""
+    def repeat_steps(self, saved: Metadata) -> None:
+        """Lets a loop before the interrupted one run from the state ``saved`` to its end."""
         self._report(RunEvent.EARLIER_LOOP_RESTORED)
-        self.outputs.writers.after_earlier_loop()
+        self.outputs.repeat_steps(saved)
 
     def resume(self, saved: Metadata, number: int, step: int, *, is_of_parent: bool) -> None:
         """Ends the replay, and takes the files back to ``saved``, the state of ``step`` in the loop ``number``."""

@@ -229,9 +229,10 @@ def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:
         return journal.is_log(path) or (first is not None and first.kind == "text" and not path.endswith(".json"))
 
     def is_exclusive(path: str) -> bool:
+        # The user may keep a file in an output folder too.
+        if (first := journal.first.get(path)) is None:
+            return path in updated
         is_made = any(each.is_new for each in map(journal.first.get, (path, *ancestors(path))) if each)
-        first = journal.first.get(path)
-        is_rewritten = first is not None and (first.kind != "text" or path in journal.marks["log"])
-        return is_made or is_rewritten or path in updated
+        return is_made or first.kind != "text" or path in journal.marks["log"]
 
     return FileKnowledge(is_log, is_exclusive)

@@ -17,6 +17,7 @@ CASES = {
     "setup looks for last.pt, which training wrote": "REPEATED_SETUP FUTURE+OWN LOOK HIDE",
     "setup reads it": "REPEATED_SETUP FUTURE+OWN READ HIDE",
     "a repeated step lists the samples of later steps": "TRAINING FUTURE+OWN LIST HIDE",
+    "a step of a finished loop does so": "REPEATED_STEPS FUTURE+OWN LIST HIDE",
     "a step reads such a file by name": "TRAINING FUTURE+OWN READ PASS",
     "a step looks for the marker of its failure": "TRAINING FUTURE+MARKER LOOK PASS",
     "a step lists the directory of that marker": "TRAINING FUTURE+MARKER LIST HIDE",
