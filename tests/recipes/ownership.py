@@ -35,7 +35,9 @@ class Ownership:
 
     def tree_of_run(self, tree: dict[str, object], notes: Collection[str]) -> dict[str, object]:
         """The tree without the files of others, and without the further versions that a note names."""
-        versions = {path for path in tree if self._is_allowed_version(path) and is_named(path, notes)}
+        # The terminal shortens a long list, which seamark why shows in full.
+        is_shortened = any(VERSION.search(note) and note.endswith(" more") for note in notes)
+        versions = {path for path in tree if self._is_allowed_version(path) and (is_shortened or is_named(path, notes))}
         return {
             path: content
             for path, content in tree.items()

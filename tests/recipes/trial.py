@@ -45,6 +45,10 @@ LIMITS = {
     "the start of an epoch runs again with later weights": Limit(
         lambda recipe: recipe["evaluation"] == "start", "later weights"
     ),
+    "a script resumes from its own checkpoint, because its machine was lost before Seamark's first": Limit(
+        lambda recipe: recipe["checkpoints"] == "resumed" and machines.vanishes(recipe) and is_in_use(recipe),
+        "resuming from the trainer's checkpoint",
+    ),
 }
 
 

@@ -58,8 +58,9 @@ def has_memory(tensor: Any) -> bool:
 
 
 def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, bool]:
-    """The indices and values of a sparse tensor, and whether it is coalesced. To coalesce it would round its sums."""
-    return tensor._indices(), tensor._values(), tensor.is_coalesced()
+    """Copies of a sparse tensor's indices and values, and whether it is coalesced. Coalescing would round its sums."""
+    # A storage that NumPy has seen can't grow any more, and the next backward pass may have to resize these.
+    return tensor._indices().clone(), tensor._values().clone(), tensor.is_coalesced()
 
 
 def from_sparse_parts(parts: Any, like: torch.Tensor) -> torch.Tensor:

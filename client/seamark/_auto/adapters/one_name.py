@@ -13,7 +13,7 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import PosixPath
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -32,10 +32,20 @@ NOT_THE_SCRIPTS = ("seamark", "wandb", "mlflow", "logging", "os", "threading")
 
 
 class Renaming:
-    """Replaces the names of outputs in texts and paths. ``renamed`` maps absolute paths to their other names."""
+    """Replaces the names of outputs in texts and paths.
 
-    def __init__(self, renamed: Mapping[str, str]) -> None:
+    Args:
+        renamed: maps absolute paths to their other names.
+        kept: the texts that stay as they are.
+
+    Attributes:
+        seen: the texts with a slash that it has been given.
+    """
+
+    def __init__(self, renamed: Mapping[str, str], kept: Collection[str] = ()) -> None:
         self._renamed = renamed
+        self._kept = kept
+        self.seen: set[str] = set()
         self._parts: dict[str, str] = {}
         self._ids: dict[str, str] = {}
         for old, new in renamed.items():
@@ -59,9 +69,15 @@ class Renaming:
         return value if text == str(value) else type(value)(text)
 
     def _of_text(self, text: str) -> str:
+        if "/" in text:
+            self.seen.add(text)
+        if text in self._kept:
+            return text
         if text in self._ids:
             return self._ids[text]
-        if "\0" in text or self._last_names.isdisjoint(text.split("/")):
+        # A word such as "out", or a number, may mean anything.
+        is_path = "/" in text or (any(map(str.isdecimal, text)) and not text.isdecimal())
+        if not is_path or "\0" in text or self._last_names.isdisjoint(text.split("/")):
             return text
         path = os.path.abspath(text)
         for old, new in self._renamed.items():
@@ -82,11 +98,19 @@ def _with_part(text: str, old: str, new: str) -> str:
     return re.sub(rf"(?<![^/]){re.escape(old)}(?![^/])", lambda _: new, text, count=1)
 
 
-def rename_in_script(renamed: Mapping[str, str], holders: Iterable[object] = ()) -> None:
-    """Replaces the names of outputs in the script's variables, in ``holders``, and in the objects that these reach."""
-    if not renamed:
-        return
-    renaming = Renaming(renamed)
+def rename_in_script(renamed: Mapping[str, str], holders: Iterable[object] = (), kept: Collection[str] = ()) -> None:
+    """Applies a `Renaming` to the script's variables, to ``holders``, and to the objects that these reach."""
+    if renamed:
+        _apply(Renaming(renamed, kept), holders)
+
+
+def paths_in_script(holders: Iterable[object] = ()) -> set[str]:
+    """Returns the texts that `rename_in_script` would reach now, and that may be paths."""
+    _apply(renaming := Renaming({}), holders)
+    return renaming.seen
+
+
+def _apply(renaming: Renaming, holders: Iterable[object]) -> None:
     scopes = Scopes()
     waiting = deque(holders)
     for scope, variables in scopes.read(also_unused=True).items():
@@ -123,7 +147,8 @@ def _rename_in(thing: Any, renaming: Renaming) -> list[Any]:
                 thing[number] = other
         return list(thing)
     if kind is CellType:
-        thing.cell_contents = renaming.of(thing.cell_contents)
+        if (other := renaming.of(thing.cell_contents)) is not thing.cell_contents:
+            thing.cell_contents = other
         return [thing.cell_contents]
     if kind is FunctionType:
         return list(thing.__closure__ or ()) if is_users_function(thing) else []

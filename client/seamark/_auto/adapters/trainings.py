@@ -13,8 +13,9 @@ from torch import nn
 
 from seamark._auto.adapters import user_changes
 from seamark._auto.adapters.leaks import escape_leak
-from seamark._auto.adapters.one_name import rename_in_script
+from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
+from seamark._auto.files import spelling
 from seamark._auto.hooks import compiling, loggers
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
@@ -99,6 +100,8 @@ class RecordedTraining(TrainerRecord):
         self._script = script
         self._output = output
         self._trainer = trainer
+        # The user may have named a file of the parent on purpose, as a teacher for example.
+        self._paths_of_setup = paths_in_script([trainer]) if script.parent else set()
         self._since = since or time.time()
         record = script.record
         script.agree()
@@ -262,7 +265,7 @@ class RecordedTraining(TrainerRecord):
             user_changes.apply_changes(self._script.parent, state, saved, before, now)
             state.state.settings.first = self._first_settings
             # A restored path, such as that of the best checkpoint, has to lead to this run's copy.
-            rename_in_script(self._script.inherited, [self._trainer])
+            rename_in_script(self._script.inherited, [self._trainer], kept=self._paths_of_setup)
         else:
             user_changes.name_kept_constants(state)
         if before:
@@ -310,7 +313,12 @@ class RecordedTraining(TrainerRecord):
         """Returns the directory for a trainer's state. ``chosen`` is the one that the user has named, if any."""
         saved = self._saved
         if saved and saved.output and not chosen and self._joins_first_output(saved):
-            return urls.relative(self._script.record.absolute(saved.directory))
+            first = self._script.record.absolute(saved.directory)
+            if urls.is_url(first):
+                return first
+            # The record has the real path, and the job knows the directory by the one that the script spells.
+            spelling.learn_from_write(self._output, self._script.record)
+            return urls.relative(spelling.spelled(first))
         usual = os.path.join(chosen or self._output, name)
         in_run = f"{of_run}/trainer-{number + 1}"
         task = names.task_of(os.environ)

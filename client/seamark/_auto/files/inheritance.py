@@ -6,6 +6,7 @@ earlier rows that a longer run would have had there.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import shutil
@@ -55,6 +56,7 @@ def inherit(outputs: Outputs, record: RunRecord, saved: Metadata) -> tuple[dict[
     outputs.logs.flush()
     held = open_for_writing()
     renamed: dict[str, str] = {}
+    folders: dict[str, str] = {}
     later: list[str] = []
     for each in heirlooms(pairs, journal, logs, saved.get("taken_at", math.inf)):
         # The rank that has a log open has to fill it.
@@ -67,8 +69,14 @@ def inherit(outputs: Outputs, record: RunRecord, saved: Metadata) -> tuple[dict[
             tell_user(f"this run lacks the parent's {os.path.relpath(each.source)}, which can't be copied: {error}")
             continue
         renamed[record.portable(each.source)] = record.portable(each.target)
+        if (folder := os.path.dirname(each.target)) not in own:
+            folders[os.path.dirname(each.source)] = folder
         if each.is_later:
             later.append(os.path.relpath(each.target))
+    # Trainers sort their checkpoints by the times of these folders.
+    for source, target in folders.items():
+        with contextlib.suppress(OSError):
+            shutil.copystat(source, target)
     if renamed and not record.rank:
         places = [f"{os.path.relpath(old)} to {os.path.relpath(pairs[old])}" for old in outermost(pairs)]
         tell_user(f"this run continues the files of its parent, which are copied from {some(places, ', from ')}")
@@ -156,6 +164,7 @@ def _copy(heirloom: Heirloom, outputs: Outputs) -> None:
     for folder in reversed([each for each in ancestors(target) if not os.path.isdir(each)]):
         os.makedirs(folder, exist_ok=True)
         outputs.add(folder, "directory", is_new=True)
+    outputs.parent_files.copied.add(target)
     outputs.make_again(target)
     is_new = not os.path.lexists(target)
     if os.path.islink(source):

@@ -135,6 +135,8 @@ class Logs:
         self._ends: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
+        self._after_earlier_loop: dict[str, tuple[int, int]] = {}
+        """For each log, the range of the bytes that were written after the restored state of a finished loop."""
         self.named_as_lost: list[str] = []
         """The logs of which the user knows that a new machine lacks some lines."""
 
@@ -242,6 +244,7 @@ class Logs:
         for path in list(self._open) if self._of_parent else ():
             self._continue_parent(path)
         self._spared.clear()
+        self._note_absent_curves(sizes)
         if replaced:
             tell_user(
                 f"{some([*map(os.path.relpath, replaced)], ', ')} no longer begins with the lines that the run has "
@@ -264,6 +267,7 @@ class Logs:
         """Continues behind the lines that a log has got from the run's parent."""
         if (file := self._open.get(path)) and not file.closed:
             file.seek(0, os.SEEK_END)
+            self._mark(path, "log")
         self._tails.before_write(path, os.path.getsize(path), 0)
         self._changed.add(path)
 
@@ -310,6 +314,14 @@ class Logs:
                 if header and not NUMBER.search(header) and header not in rows:
                     self._headers[path] = header
 
+    def repeat_steps(self, saved: Mapping[str, int]) -> None:
+        """Notes a result of `sizes` from a finished loop. Its lines stay if the next loop has no state."""
+        self.flush()
+        for path, size in saved.items():
+            with contextlib.suppress(OSError):
+                path = self._record.absolute(path)
+                self._after_earlier_loop[path] = size, max(size, os.path.getsize(path))
+
     def start_over(self, *, is_from_start: bool) -> None:
         """Removes the lines of earlier attempts when there is no state to restore.
 
@@ -320,7 +332,9 @@ class Logs:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 tail, size = self._tails.get(path), os.path.getsize(path)
-                if path in self._journal.marks["events"] and is_from_start:
+                if is_from_start and path in self._after_earlier_loop:
+                    self._cut_to_earlier_loop(path, *self._after_earlier_loop[path])
+                elif path in self._journal.marks["events"] and is_from_start:
                     self._aside.remove(path)
                 elif path in self._truncated:
                     self._remove_bytes(path, 0, self._spared.get(path, 0))
@@ -329,6 +343,21 @@ class Logs:
                     self._remove_bytes(path, self._after_header(path, tail.first, end), end)
                 self._stop_appending(path)
         self._spared.clear()
+        self._note_absent_curves({})
+
+    def _cut_to_earlier_loop(self, path: str, start: int, end: int) -> None:
+        tail = self._tails.get(path)
+        size = os.path.getsize(path)
+        is_own = path in self._truncated or path in self._journal.marks["events"]
+        if end <= size and (is_own or (self._journal.is_log(path) and tail and tail.covers(start, size))):
+            self._remove_bytes(path, start, end)
+        self._measure(path)
+
+    def _note_absent_curves(self, sizes: Mapping[str, int]) -> None:
+        """Lets snapshots say how much of each absent event file counts. A machine that is used again may have it."""
+        for path in self._earlier_logs() & self._journal.marks["events"]:
+            if not os.path.lexists(path):
+                self._sizes[path] = sizes.get(path, 0)
 
     def _after_header(self, path: str, start: int, end: int) -> int:
         """Returns the offset from which to remove a table's old rows.
@@ -355,7 +384,10 @@ class Logs:
         ``size`` is None if the log was started after the snapshot.
         """
         if path in self._journal.marks["events"]:
-            self._aside.remove(path) if size is None else self._truncate(path, min(size, os.path.getsize(path)))
+            if size:
+                self._truncate(path, min(size, os.path.getsize(path)))
+            elif os.path.lexists(path):
+                self._aside.remove(path)
             return True
         if size is not None and path in self._truncated and size <= os.path.getsize(path):
             self._truncate(path, size)

@@ -136,11 +136,12 @@ class Outputs:
         """Warns about the files written since `begin_rerun`."""
         self.rerun.warn(self.journal, {os.getcwd(), *self.hidden.made_again})
 
-    def repeat_steps(self, saved: Metadata) -> None:
+    def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
         self.writers.after_earlier_loop()
-        if "levels" in saved:
-            self._hide_later_files(saved, saved.get("taken_at", math.inf))
+        self.logs.repeat_steps(saved.get("logs", {}))
+        if is_custom_loop:
+            self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=True)
 
     def at_snapshot(self) -> Metadata:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
@@ -183,9 +184,9 @@ class Outputs:
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
-        self._hide_later_files(saved, snapshot_at or math.inf)
+        self._hide_later_files(saved, snapshot_at or math.inf, is_custom_loop="levels" in saved)
 
-    def _hide_later_files(self, saved: Metadata, snapshot_at: float) -> None:
+    def _hide_later_files(self, saved: Metadata, snapshot_at: float, *, is_custom_loop: bool) -> None:
         """Hides the files of the steps that are repeated now, until these write them again.
 
         A possible marker of the failure is only left out of listings, because scripts look for it by name.
@@ -195,7 +196,10 @@ class Outputs:
         carried = first.keys() & map(self._record.absolute, saved.get("later_files", ()))
         markers = set(filter(os.path.lexists, later - self.journal.made_after(snapshot_at, self._record.rank)))
         markers.update(filter(is_tiny, carried))
-        if "levels" not in saved:
+        if not snapshot_at:
+            # The loop begins again, so only the files of the code before it stay visible.
+            later = {path for path in later if first[path].stage >= self.position.stage}
+        if not is_custom_loop:
             # A trainer decides by itself which of its checkpoints and tables it writes again.
             plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
             later = {path for path in plain if later.isdisjoint(ancestors(path))}
@@ -216,12 +220,14 @@ class Outputs:
                 with contextlib.suppress(OSError):
                     discard(path)
 
-    def start_over(self, *, is_protected: bool) -> None:
+    def start_over(self, *, is_protected: bool, is_custom_loop: bool) -> None:
         """Resets the logs. Call it when the replay has ended without a state, or in an unprotected loop."""
         self.end_replay()
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
         self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
+        if is_from_start and is_protected and is_custom_loop:
+            self._hide_later_files({}, 0.0, is_custom_loop=True)
         if self.own_checkpoints:
             tell_user(
                 f"Seamark has no state of this run, and the script has loaded {self.own_checkpoints[0]}. Unless "

@@ -9,7 +9,7 @@ import stat
 from pathlib import Path
 
 from seamark._auto.files.journal import Journal, ancestors
-from seamark._auto.record.events import PARENT, Event, RunRecord
+from seamark._auto.record.events import PARENT, Event, RunRecord, Wrote, only
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.connection.notices import abort_job, tell_user
@@ -24,16 +24,21 @@ class ParentFiles:
     Args:
         events: the events of the run's record, of which those from the parent count.
         at, job: the Unix time at which the run has started from its parent, and the job that has done so.
+
+    Attributes:
+        copied: the new run's copies of the parent's files, which are as old as these.
     """
 
     def __init__(self, record: RunRecord, events: list[Event], at: float = 0.0, job: str = "") -> None:
         self._record, self._at = record, at
         self._journal = Journal([each for each in events if each.job == PARENT], record.absolute)
+        created = (each for each in only(Wrote, events) if each.job != PARENT and each.is_new) if job else ()
+        self.copied = {record.absolute(each.path) for each in created} - self._journal.first.keys()
         self._directory = record.absolute(f"./{COPIES}{checksum(job):08x}")
 
     def is_unchanged(self, path: str) -> bool:
         """Whether ``path`` is a file of the parent that the new run has not written to."""
-        if not self._journal.first:
+        if not self._journal.first or path in self.copied:
             return False
         with contextlib.suppress(OSError):
             status = os.lstat(path)

@@ -420,7 +420,7 @@ class ScriptRun:
     def repeat_steps(self, saved: Metadata) -> None:
         """Lets a loop before the interrupted one run from the state ``saved`` to its end."""
         self._report(RunEvent.EARLIER_LOOP_RESTORED)
-        self.outputs.repeat_steps(saved)
+        self.outputs.repeat_steps(saved, is_custom_loop=self.is_in_custom_loop)
 
     def resume(self, saved: Metadata, number: int, step: int, *, is_of_parent: bool) -> None:
         """Ends the replay, and takes the files back to ``saved``, the state of ``step`` in the loop ``number``."""
@@ -435,7 +435,7 @@ class ScriptRun:
         """Ends the replay, if there is one, without a state."""
         if self.position.phase in REPLAY:
             self._report(RunEvent.REPLAY_ENDED)
-            self.outputs.start_over(is_protected=is_protected)
+            self.outputs.start_over(is_protected=is_protected, is_custom_loop=self.is_in_custom_loop)
 
     def leave_unprotected(self) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``."""

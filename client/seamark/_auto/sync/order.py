@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -69,7 +69,7 @@ class OutputOrder(msgspec.Struct):
             JOBS[store.location] = self.job
             Archive(store).check_owner()
 
-    def places(self, journal: Journal, written: Iterable[str] = (), earlier: Iterable[str] = ()) -> dict[str, bool]:
+    def places(self, journal: Journal, written: Iterable[str] = (), earlier: Collection[str] = ()) -> dict[str, bool]:
         """Returns the directories that have the run's files, each with whether these have to travel from this host.
 
         They are the working directory, the user's symlinks in it through which the run writes, and the directories
@@ -79,11 +79,11 @@ class OutputOrder(msgspec.Struct):
             written: the paths that the job has written beyond those in the ``journal``.
             earlier: the directories of the last list.
         """
-        folders = {*self.named, *map(os.path.dirname, written), *written_folders(journal)}
-        outside = {path for path in folders if not is_below(path, self.working)}
-        outside = {path for path in outside if may_hold_outputs(path, self.working)}
-        outside.update(path if os.path.isdir(path) else os.path.dirname(path) for path in (*self.included, *earlier))
-        outside = {path for path in outside if not is_below(path, self.working)}
+        # A library may write a file to the temporary directory, which is another on the next machine.
+        folders = {*self.named, *filter(os.path.isdir, {*map(os.path.dirname, written), *written_folders(journal)})}
+        outside = {path for path in folders if may_hold_outputs(path, self.working)}
+        outside.update(path if os.path.isdir(path) else os.path.dirname(path) for path in self.included)
+        outside = {path for path in (*outside, *earlier) if not is_below(path, self.working)}
         inside = {each for path in (*folders, *self.included, *earlier) for each in (path, *ancestors(path))}
         links = [path for path in inside if is_below(path, self.working) and _is_link_to_folder(path)]
         fit = {path for path in outside if may_hold_outputs(path, self.working)}

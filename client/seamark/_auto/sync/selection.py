@@ -142,7 +142,7 @@ class Selection:
             return
         if root and (root == self.working or not is_broad(root, self.working) or self.barriers.is_included(path)):
             self._take(path, status, is_seen=True)
-        elif self.roots.get(self.working) and _is_beside_home(path, self.working):
+        elif not needs_change and self.roots.get(self.working) and _is_beside_home(path, self.working):
             self._found.left_out.add(path)
 
     def _status_of(self, path: str) -> os.stat_result:
@@ -289,7 +289,7 @@ class Selection:
     def _is_decided(self, entry: os.DirEntry[str]) -> bool:
         path = entry.path
         is_output = path in self._found.outputs and not entry.is_dir(follow_symlinks=False)
-        return is_output or path in self._walked or path in self.roots
+        return is_output or path in self._walked or path in self.roots or path in self._found.unreadable
 
     def _has_changed(self, path: str, status: os.stat_result) -> bool:
         # A copy may keep the time of its source, but chmod changes the other time too.

@@ -53,7 +53,7 @@ class Survey:
         self.journal = Journal(events, self.record.absolute)
         sightings, held.sightings.offset = ledger.write_log.read(held.sightings.offset)
         held.sightings.add(sightings)
-        places = order.places(self.journal, held.sightings.written, map(self.absolute, held.roots))
+        places = order.places(self.journal, held.sightings.written, [*map(self.absolute, held.roots)])
         self.roots = [path for path, travels in places.items() if travels]
         self._links = {real: path for path in places if (real := os.path.realpath(path)) != path}
         self._note_open_files()

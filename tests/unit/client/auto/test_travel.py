@@ -1,101 +1,23 @@
-"""Which files travel, what is sent for them, and what another machine gets back."""
+"""What is sent for a run's outputs, and what another machine gets back."""
 
 import os
-import subprocess
-import sys
+import shutil
 import time
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from seamark._auto.files.aside import Aside
-from seamark._auto.files.journal import Journal
 from seamark._auto.files.logs import Tails
-from seamark._auto.record.events import Marked, RunRecord, Wrote
-from seamark._auto.sync import arrival, disks, lists, selection, sending
-from seamark._auto.sync.ledger import Ledger, training_periods
+from seamark._auto.sync import disks, lists, unpacking
+from seamark._auto.sync.ledger import Mark, training_periods
 from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf, list_for
-from seamark._objects.mount import Mount
-from seamark._worker.host.host_memory import HostMemory
-from support.standalone import wait_for
-
-
-class TravellingHost:
-    """A job on a machine whose working directory is ``home``. It trains from its creation on."""
-
-    def __init__(self, run, home, **order):
-        self.run, self.home, self.memory = run, home, HostMemory.private()
-        home.mkdir(exist_ok=True)
-        self.ledger, self.sender = Ledger(self.memory, 1), sending.Sender(self.memory)
-        self.order = sending.OutputOrder(str(run), str(home), "record", states=[f"{run}/loop-1"], copies_all=True)
-        self.order = replace(self.order, **{"seed": "own", "keeper": os.getpid(), **order})
-        self.arrival = arrival.Arrival(self.ledger, str(run), str(home), self.order.included)
-        # What the test has written so far is from before the run.
-        began = time.time() + 0.05
-        wait_for("the clock", lambda: time.time() > began)
-        self.ledger.mark(0, began, trains=True)
-
-    def write(self, name, data=b"data"):
-        (path := self.home / name).parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(data)
-        return path
-
-    def save_state(self, step):
-        (self.run / "loop-1").mkdir(parents=True, exist_ok=True)
-        for ending in ("pt", "done"):
-            (self.run / f"loop-1/step_{step:08d}.{ending}").touch()
-
-    def checkpoint(self, step):
-        warnings = self.sender.send(self.order, step)
-        self.save_state(step)
-        return warnings
-
-    def resume(self, step, logs=None, named=()):
-        self.arrival.restore(self.order.states, named)
-        self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size), lambda path: False)
-        return self
-
-    def files(self):
-        return {str(path.relative_to(self.home)): path.read_bytes() for path in self.home.rglob("*") if path.is_file()}
-
-
-@pytest.fixture
-def machine(tmp_path):
-    made = []
-
-    def make(name, **order):
-        made.append(TravellingHost(tmp_path / "saves/_seamark-1", tmp_path / name, **order))
-        return made[-1]
-
-    yield make
-    for each in made:
-        os.close(each.ledger.descriptor)
-
-
-@pytest.fixture(autouse=True)
-def told(monkeypatch):
-    monkeypatch.setattr(arrival, "tell_user", (texts := []).append)
-    monkeypatch.setattr(sending, "PAUSE", 0)
-    return texts
-
-
-@pytest.fixture
-def sent(monkeypatch):
-    """The key and the size of each object that is written. ``sent.then`` is called after each."""
-    original, puts = Mount.begin_put, type("Puts", (list,), {"then": staticmethod(lambda key: None)})()
-
-    def put(store, key, pieces, **named):
-        puts.append((key, sum(map(len, pieces))))
-        puts.then(key)
-        return original(store, key, pieces, **named)
-
-    monkeypatch.setattr(Mount, "begin_put", put)
-    return puts
+from seamarkd.cli import stored_runs
 
 
 def test_a_new_machine_gets_contents_modes_times_links_and_empty_directories(machine, told):
     first = machine("a")
+    first.make("out")
     first.write("out/checkpoint-1/model.bin", os.urandom(CHUNK_BYTES + 1)).chmod(0o640)
     first.write(os.fsdecode(b"odd \xff\nname"), b"")
     (first.home / "out/samples").mkdir()
@@ -142,41 +64,6 @@ def test_a_list_whose_checkpoint_was_not_completed_is_not_used(machine, told):
     first.write("best.pt", b"2")
     first.sender.send(first.order, 2)
     assert (machine("b").resume(1).files(), told) == ({"best.pt": b"1"}, [])
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        ".git/index", "venv/lib/x.bin", "__pycache__/x.pyc", ".env", "out/key.pem", "credentials.json", "train.py",
-        "_seamark-2/state", "out/.seamark-12", "other/model.bin", ".bash_history", "nohup.out", "movie.mp4",
-        "a/cache/x",
-    ],
-)  # fmt: skip
-def test_what_is_not_an_output(machine, name):
-    first = machine("a", excluded=["*.mp4", "a/cache/"])
-    for each in ("venv/pyvenv.cfg", "other/_seamark/state", name):
-        first.write(each)
-    first.checkpoint(1)
-    assert machine("b").resume(1).files() == {}
-
-
-def test_files_from_before_the_training_travel_only_if_they_are_included(machine, tmp_path):
-    for name in ("data", "tokenizer"):
-        (tmp_path / "a" / name).mkdir(parents=True)
-        (tmp_path / "a" / name / "file").write_bytes(b"x")
-    machine("a", included=[f"{tmp_path}/a/tokenizer"]).checkpoint(1)
-    assert machine("b").resume(1).files() == {"tokenizer/file": b"x"}
-
-
-def test_the_log_of_the_terminal_does_not_travel(machine):
-    first = machine("a", keeper=-1)
-    with (first.home / "terminal.txt").open("w") as log:
-        waits = [sys.executable, "-c", "input()"]
-        with subprocess.Popen(waits, stdin=subprocess.PIPE, stdout=log) as process:
-            first.checkpoint(1)
-            process.communicate(b"\n")
-    first.checkpoint(2)
-    assert machine("b").resume(2).files() == {}
 
 
 def test_a_log_comes_back_at_the_size_that_the_state_names(machine, told):
@@ -228,62 +115,229 @@ def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, tol
     first.checkpoint(1)
     second = machine("b").resume(1)
     log = str(second.write("train.log", b"12"))
-    Tails(RunRecord({}, "", second.memory, "record")).before_write(log, 1, 1)
+    Tails(second.record).before_write(log, 1, 1)
     second.sender.send(second.order, 2, hurries=True)
-    again = machine("b")
-    tails = Tails(RunRecord({}, "", again.memory, "record"))
-    again.arrival = arrival.Arrival(again.ledger, str(again.run), str(again.home), adopt_tails=tails.adopt)
-    assert (again.resume(1).files(), told) == ({"train.log": b"12"}, [])
+    again = machine("b").resume(1)
+    assert (again.files(), told) == ({"train.log": b"12"}, [])
+    tails = Tails(again.record)
+    tails.adopt(again.tails)
     assert tails.get(log).covers(1, 2)
 
 
-def test_a_state_without_its_list_is_named_on_a_new_machine_only(machine, told):
+def test_a_state_without_its_list_is_named_and_leaves_the_newer_files_of_its_machine(machine, told):
     first = machine("a")
-    first.write("kept.pt")
-    removed = first.write("removed.pt")
+    first.write("best.pt", b"1")
     first.checkpoint(1)
-    removed.unlink()
+    first.write("best.pt", b"2")
     first.write("late.pt")
     first.save_state(2)
     machine("b").resume(2)
     assert ["its files are those of step 1" in text for text in told] == [True]
-    told.clear()
     again = machine("a").resume(2)
-    assert (sorted(again.files()), told) == (["kept.pt", "late.pt"], [])
     again.checkpoint(3)
-    assert sorted(machine("c").resume(3).files()) == ["kept.pt", "late.pt"]
+    wanted = {"best.pt": b"2", "best.pt.stored-version": b"1", "late.pt": b"data"}
+    assert again.files() == machine("c").resume(3).files() == wanted
 
 
 def test_a_file_of_the_user_stays_and_the_output_stays_stored(machine, tmp_path, told):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "results.csv").write_bytes(f"rows of {name}\n".encode())
     first = machine("a")
-    first.write("results.csv", b"of the run")
+    first.append("results.csv", b"of the run\n")
     first.checkpoint(1)
-    (tmp_path / "b").mkdir()
-    (tmp_path / "b/results.csv").write_bytes(b"of the user")
-    second = machine("b").resume(1)
-    assert second.files() == {"results.csv": b"of the user"}
-    assert ["other files have the names" in text for text in told] == [True]
-    second.checkpoint(2)
-    assert machine("c").resume(2).files() == {"results.csv": b"of the run"}
+    for step in (1, 2):
+        second = machine("b").resume(step)
+        assert second.files() == {
+            "results.csv": b"rows of b\n",
+            "results.csv.stored-version": b"rows of a\nof the run\n",
+        }
+        second.checkpoint(step + 1)
+    assert all(text.endswith("The stored ones are results.csv.stored-version") for text in told) and told
+    assert machine("c").resume(3).files()["results.csv"] == b"rows of a\nof the run\n"
 
 
-def test_a_machine_that_returns_gets_the_newer_version_of_its_own_file(machine, told):
+def test_a_machine_that_returns_gets_the_newer_files_and_loses_the_removed_ones(machine, told):
     first = machine("a")
-    first.write("best.pt", b"1")
+    first.make("old", stage=1)
+    for name in ("best.pt", "old/1.pt", "rotated.pt", "edited.pt"):
+        first.write(name, b"1")
+    first.append("log.txt", b"1\n")
     first.checkpoint(1)
+    first.append("log.txt", b"2\n")
+    first.drop("edited.pt", b"the user's")
     second = machine("b").resume(1)
     second.write("best.pt", b"2")
+    second.append("log.txt", b"2\n3\n")
+    shutil.rmtree(second.home / "old")
+    for name in ("rotated.pt", "edited.pt"):
+        (second.home / name).unlink()
     second.checkpoint(2)
-    assert (machine("a").resume(2).files(), told) == ({"best.pt": b"2"}, [])
+    again = machine("a").resume(2)
+    assert (again.files(), told) == ({"best.pt": b"2", "log.txt": b"1\n2\n3\n", "edited.pt": b"the user's"}, [])
+    assert not (again.home / "old").exists()
+
+
+def test_another_version_of_an_output_is_kept_beside_it_and_never_stored(machine, told):
+    first = machine("a")
+    first.make("out")
+    first.write("out/best.pt", b"of the run")
+    first.checkpoint(1)
+    first.drop("out/best.pt", b"of a later experiment")
+    again = machine("a").resume(1)
+    assert again.files() == {"out/best.pt": b"of the run", "out/best.pt.other-version": b"of a later experiment"}
+    assert [text.endswith("The others are out/best.pt.other-version") for text in told] == [True]
+    again.checkpoint(2)
+    assert machine("b").resume(2).files() == {"out/best.pt": b"of the run"}
+
+
+def test_what_a_stopped_job_writes_after_its_checkpoint_is_still_known_to_be_its_own(machine, sent, told):
+    first = machine("a")
+    path = first.write("history.bin", b"1")
+    first.checkpoint(1, hurries=True)
+    first.write("history.bin", b"2")
+    os.utime(path, ns=(0, path.stat().st_mtime_ns + 1))
+    sent.clear()
+    first.checkpoint(1, hurries=True)
+    assert [key[:4] for key, _ in sent] == ["list"]
+    assert (machine("a").resume(1).files(), told) == ({"history.bin": b"2"}, [])
+    assert machine("b").resume(1).files() == {"history.bin": b"1"}
+
+
+def test_a_host_that_replaces_another_in_the_same_job_and_directory_changes_no_file(machine, told):
+    first = machine("a", job_checksum=7)
+    first.write("last.pt", b"1")
+    first.checkpoint(1)
+    first.write("last.pt", b"2")
+    again = machine("a", job_checksum=7)
+    again.arrival.restore(again.order.states, ())
+    assert (again.resume(5).files(), told) == ({"last.pt": b"2"}, [])
+
+
+def test_a_stored_journal_goes_beside_the_stored_version_of_its_database(machine):
+    first = machine("a")
+    first.write("runs.db", b"old")
+    first.write("runs.db-wal", b"old journal")
+    first.checkpoint(1)
+    first.drop("runs.db", b"new")
+    first.drop("runs.db-wal", b"new journal")
+    assert machine("a").resume(1).files() == {
+        "runs.db": b"new",
+        "runs.db-wal": b"new journal",
+        "runs.db.stored-version": b"old",
+        "runs.db.stored-version-wal": b"old journal",
+    }
+
+
+def test_each_missing_file_comes_back_although_another_is_still_there(machine, told):
+    first = machine("a")
+    first.write("progress.txt")
+    first.write("scratch/best.pt", b"best")
+    first.checkpoint(1)
+    shutil.rmtree(first.home / "scratch")
+    again = machine("a").resume(1)
+    again.checkpoint(2)
+    again.checkpoint(3)
+    assert again.files() == machine("b").resume(3).files() == {"progress.txt": b"data", "scratch/best.pt": b"best"}
+    assert told == []
+
+
+def test_an_output_on_a_failing_disk_stays_stored(machine, monkeypatch):
+    first = machine("a")
+    path = str(first.write("best.pt"))
+    first.checkpoint(1)
+
+    def lstat(given, original=os.lstat, **named):
+        if str(given) == path:
+            raise OSError(116, "Stale file handle")
+        return original(given, **named)
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "lstat", lstat)
+        assert ["can't be read" in text for text in first.checkpoint(2)] == [True]
+        first.checkpoint(3)
+    assert machine("b").resume(3).files() == {"best.pt": b"data"}
+
+
+def test_a_damaged_list_deletes_nothing_and_the_one_before_it_is_used(machine, told):
+    first = machine("a")
+    first.write("early.pt", b"early")
+    first.checkpoint(1)
+    first.write("best.pt", b"best")
+    first.checkpoint(2)
+    shelf = Shelf(str(first.run), 0)
+    damaged = first.run / "outputs/host-0" / str(max(shelf.names()))
+    damaged.write_bytes(damaged.read_bytes()[:-5])
+    assert len(stored_runs.read_run(str(first.run)).damaged_lists) == 1
+    second = machine("b").resume(2)
+    assert second.files() == {"early.pt": b"early"}
+    assert ["not a valid list" in told[0], "those of step 1" in told[1]] == [True, True]
+    for step in (3, 4, 5):
+        second.checkpoint(step)
+    shelf.keep_only_newest()
+    assert lists.digest_of(b"best") in shelf.chunks()
+
+
+def test_hard_links_and_holes_take_no_more_room_on_the_next_machine(machine):
+    first = machine("a")
+    os.link(first.write("epoch-1.bin", os.urandom(100_000)), first.home / "best.bin")
+    first.ledger.write_log.add("wrote", f"{first.home}/best.bin")
+    os.truncate(first.write("features.bin", b"x"), 3 * CHUNK_BYTES + 5)
+    first.checkpoint(1)
+    second = machine("b").resume(1)
+    assert second.files() == first.files()
+    assert (second.home / "best.bin").samefile(second.home / "epoch-1.bin")
+    assert (second.home / "features.bin").stat().st_blocks * 512 < 100_000
+
+
+def test_the_half_file_of_a_killed_restore_is_removed(machine):
+    first = machine("a")
+    first.write("best.pt")
+    first.checkpoint(1)
+    second = machine("b")
+    second.drop(f"{unpacking.HALF_FILE}0123", b"da")
+    assert second.resume(1).files() == {"best.pt": b"data"}
+
+
+def test_a_checkpoint_reads_only_the_ends_of_a_long_log(machine, monkeypatch):
+    first = machine("a")
+    first.append("log.txt", os.urandom(8 * CHUNK_BYTES + 10))
+    first.checkpoint(1)
+    first.append("log.txt", b"line\n")
+    with open("/proc/self/io") as counters:
+        before = int(counters.readline().split()[1])
+    first.checkpoint(2)
+    with open("/proc/self/io") as counters:
+        assert int(counters.readline().split()[1]) - before < 3 * CHUNK_BYTES
+    assert machine("b").resume(2).files() == first.files()
+
+
+def test_outputs_stay_under_their_names_behind_a_symlink_of_the_user(machine, tmp_path, told):
+    first = machine("a")
+    first.make("out")
+    first.write("out/best.pt", b"best")
+    first.checkpoint(1)
+    (first.home / "out").rename(tmp_path / "large")
+    (first.home / "out").symlink_to(tmp_path / "large")
+    again = machine("a").resume(1)
+    again.write("out/last.pt", b"last")
+    again.drop("out/plot.png", b"plot")
+    again.checkpoint(2)
+    wanted = {"out/best.pt": b"best", "out/last.pt": b"last", "out/plot.png": b"plot"}
+    assert (machine("b").resume(2).files(), told) == (wanted, [])
+    third = machine("c")
+    (third.home / "out").symlink_to(tmp_path / "scratch")
+    third.arrival.restore(third.order.states, ())
+    third.arrival.before_write(f"{third.home}/out/log.csv")
+    assert sorted(os.listdir(tmp_path / "scratch")) == ["best.pt", "last.pt", "plot.png"]
 
 
 def test_an_output_that_a_restart_has_moved_aside_is_sent_under_its_name(machine):
     first = machine("a")
-    first.order.roots = {".": str(first.home)}
     path = first.write("samples.gz", b"earlier")
     first.checkpoint(1)
-    first.ledger.mark(1, time.time(), trains=False)
-    Aside(RunRecord(first.order.roots)).remove(str(path), is_waiting=True)
+    first.ledger.mark(Mark(1, trains=False, at=time.time()))
+    Aside(first.record).remove(str(path), is_waiting=True)
     first.write("samples.gz", b"")
     first.checkpoint(2)
     assert machine("b").resume(2).files() == {"samples.gz": b"earlier"}
@@ -297,6 +351,7 @@ def test_a_damaged_chunk_is_named(machine, told):
     (first.run / "outputs/host-0/data" / lists.digest_of(b"a")).write_bytes(b"x")
     assert machine("b").resume(1).files() == {"b.pt": b"b"}
     assert [text.endswith("a.pt") for text in told] == [True]
+    assert stored_runs.damaged_files(stored_runs.read_run(str(first.run)), bool) == ["a.pt"]
 
 
 def test_no_list_and_no_link_leads_out_of_the_directories(machine, tmp_path, told):
@@ -331,7 +386,7 @@ def test_no_list_and_no_link_leads_out_of_the_directories(machine, tmp_path, tol
 @pytest.mark.parametrize("how", ["command line", "first write"])
 def test_a_directory_outside_is_restored_when_the_script_names_it(machine, tmp_path, how):
     out = tmp_path / "scratch/out"
-    first = machine("a", own=[str(out)])
+    first = machine("a", named=[str(out)])
     first.write(out / "best.pt")
     first.checkpoint(1)
     out.rename(tmp_path / "scratch/gone")
@@ -355,17 +410,6 @@ def test_one_host_takes_over_the_outputs_of_two(machine, told):
     assert (machine("c").resume(3).files(), told) == ({"rank-0.txt": b"0", "rank-1.txt": b"1"}, [])
 
 
-def test_outputs_on_the_disk_of_the_checkpoints_do_not_travel(machine):
-    assert machine("a", copies_all=False).order.directories(Journal([])) == []
-
-
-def test_the_output_directories_of_a_script():
-    events = [Wrote(path, "directory", 0, True) for path in ("/s/runs", "/s/runs/a", "/s/data", "/w/out")]
-    events += [Wrote("/s/data/x", "binary", 0, True), Marked("/s/data/x", "input")]
-    events += [Wrote(path, "text", 1) for path in ("/m/best.pt", f"{Path.home()}/x", "/m/.cache/x", "/dev/shm/x")]
-    assert selection.output_directories(Journal(events), "/w") == {"/s/runs/a", "/m"}
-
-
 @pytest.mark.parametrize(("moment", "serial"), [((0, 5), 1), ((0, 7), 1), ((0, 9), 4), ((1, 1), 4), ((0, 4), None)])
 def test_which_list_belongs_to_a_checkpoint(moment, serial):
     chosen = list_for([ListName(1, 1, 0, 5), ListName(2, 1, 0, 9), ListName(4, 1, 0, 9)], moment)
@@ -373,8 +417,10 @@ def test_which_list_belongs_to_a_checkpoint(moment, serial):
 
 
 def test_the_setup_code_of_a_restart_is_no_training():
-    marks = [(0, False, 1.0), (0, True, 3.02), (0, True, 4.0), (1, False, 8.0), (2, False, 9.0), (2, True, 11.02)]
+    marks = [Mark(0, False, 1.0), Mark(0, True, 3.02, 3.5), Mark(0, True, 4.0, 4.5), Mark(1, False, 8.0)]
+    marks += [Mark(2, False, 9.0), Mark(2, True, 11.02, 12.0)]
     assert training_periods(marks) == [(3.0, 8.0), (11.0, float("inf"))]
+    assert training_periods(marks, is_strict=True) == [(3.5, 8.0), (12.0, float("inf"))]
 
 
 def test_which_file_systems_are_shared():

@@ -1,0 +1,1 @@
+from support.travelling_hosts import machine, sent, told  # noqa: F401 - fixtures
