@@ -1,4 +1,4 @@
-"""Jobs that send and restore outputs without torch or daemons, each in a working directory that stands for a machine."""
+"""Jobs that send and restore outputs without torch or daemons, each in a directory that stands for a machine."""
 
 import os
 import time

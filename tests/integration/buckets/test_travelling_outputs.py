@@ -50,7 +50,8 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
         assert machine.steps()[0] > 40
         assert outputs_in(machine.home) == undisturbed
         assert not any(words in machine.text for words in ("resumes from step", "twice", "incomplete", "other files"))
-        assert "has finished, and has 35 stored files" in machine.seamark("checkpoints", "list", bucket)
+        assert "was not seen to write them: notes.txt." in machine.text
+        assert "has finished, and has 36 stored files" in machine.seamark("checkpoints", "list", bucket)
         machine.seamark("checkpoints", "download", bucket, str(tmp_path / "files"))
         assert outputs_in(tmp_path / "files") == undisturbed
         assert sorted(os.listdir(tmp_path / "files")) == sorted(["out", *(n for n in undisturbed if n[0] in "sf")])
@@ -76,7 +77,7 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
 
 
 @pytest.mark.timeout(400)
-def test_a_resume_refuses_to_continue_another_file_that_has_the_name_of_its_log(bucket, tmp_path, monkeypatch):
+def test_a_resume_keeps_another_file_that_has_the_name_of_its_log(bucket, tmp_path, monkeypatch):
     monkeypatch.setenv("OUT", str(out := tmp_path / "out"))
     with Machine(bucket, script=[SCRIPT], ranks=1) as machine:
         machine.wait(lambda: saved_steps(bucket))
@@ -85,9 +86,10 @@ def test_a_resume_refuses_to_continue_another_file_that_has_the_name_of_its_log(
     out.mkdir()
     (out / "rank-0.csv").write_text("another run's\n")
     with Machine(bucket, script=[SCRIPT], ranks=1) as machine:
-        assert (machine.job.wait(120), machine.steps()) == (3, [])
-        assert "move them away" in machine.text
-    assert (out / "rank-0.csv").read_text() == "another run's\n"
+        machine.finish()
+        assert "rank-0.csv.other-version" in machine.text
+    assert (out / "rank-0.csv.other-version").read_text() == "another run's\n"
+    assert [int(row.split(",")[0]) for row in (out / "rank-0.csv").read_text().split()] == list(range(1, 301))
 
 
 @pytest.mark.timeout(600)

@@ -27,7 +27,9 @@ for step in range(1, 1_000):
     if rank == 0 and step % 10 == 0:
         torch.save(model.module.state_dict(), out / f"model-{step}.pt")
         (out / f"model-{step - 20}.pt").unlink(missing_ok=True)
-        subprocess.run(f"echo {loss.item()} > sample-{step}.txt; echo secret > .env", shell=True, check=True)
+        Path(f"sample-{step}.txt").write_text(f"{loss.item()}\n")
+        unseen = f"echo {loss.item()} > {out}/latest.txt; echo secret > .env; date > notes.txt"
+        subprocess.run(unseen, shell=True, check=True)
     if rank == 0:
         print(f"STEP {step} ", flush=True)
     if os.path.exists(os.environ.get("HOLD", "")):

@@ -153,7 +153,7 @@ def test_a_file_of_the_user_stays_and_the_output_stays_stored(machine, tmp_path,
             "results.csv.stored-version": b"rows of a\nof the run\n",
         }
         second.checkpoint(step + 1)
-    assert all(text.endswith("The stored ones are results.csv.stored-version") for text in told) and told
+    assert [text.endswith("The stored ones are results.csv.stored-version") for text in told] == [True, True]
     assert machine("c").resume(3).files()["results.csv"] == b"rows of a\nof the run\n"
 
 
