@@ -144,6 +144,22 @@ def test_repeated_steps_of_two_loops_leave_the_files_of_one_pass(trial, tmp_path
     assert read(out, "log.txt") == read(plain, "log.txt")
 
 
+def test_files_whose_events_were_lost_with_their_job_are_taken_back_too(trial, tmp_path, script):
+    set_up = "from torch.utils.tensorboard import SummaryWriter\nos.mkdir('out')"
+    step = (
+        "Path(f'out/{len(glob.glob(\"out/*.dat\"))}.dat').write_bytes(b'%f' % total * 20); "
+        f"board = SummaryWriter('out'); board.add_scalar('total', total, 4 * epoch + step); board.close(); {MOMENT}"
+    )
+    write(script, set_up, step=step)
+    out = tmp_path / "a"
+    assert [trial(out, script, kill_at=18), trial(out, script, ends_job=True)] == [KILLED, 0]
+    (record,) = out.glob("_seamark-*/record-*")
+    lines = record.read_text().splitlines(keepends=True)
+    record.write_text("".join(lines[: next(number for number, line in enumerate(lines) if "out/5.dat" in line)]))
+    assert trial(out, script) == 0, read(out)
+    assert (len(list(out.glob("out/*.dat"))), [step for step, _ in curves_in(out / "out")]) == (12, list(range(12)))
+
+
 @pytest.mark.parametrize("folder", ["f'runs/{time.time_ns()}'", "os.environ['OUT']"])
 def test_a_child_run_in_a_new_folder_has_the_files_of_one_long_run(trial, tmp_path, script, folder):
     set_up = (
@@ -168,3 +184,43 @@ def test_a_child_run_in_a_new_folder_has_the_files_of_one_long_run(trial, tmp_pa
     assert read(child, "log.csv") == "a,b\n" + "".join(f"{epoch} {step}\n" for epoch in range(3) for step in range(4))
     assert [step for step, _ in curves_in(child / "board")] == list(range(12))
     assert {path: path.read_bytes() for path in parent.rglob("*") if path.is_file()} == before
+
+
+LIGHTNING = """
+import os, time, lightning, torch
+from lightning.pytorch.loggers import CSVLogger
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+
+    def training_step(self, batch, _):
+        self.log("loss", loss := self.layer(batch).square().mean())
+        return loss
+
+    def validation_step(self, batch, _):
+        self.log("error", self.layer(batch).abs().mean())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+torch.manual_seed(0)
+loader = torch.utils.data.DataLoader(torch.randn(16, 4), batch_size=4)
+logger = CSVLogger(f"logs/{time.time_ns()}")
+trainer = lightning.Trainer(max_epochs=int(os.environ["EPOCHS"]), logger=logger, log_every_n_steps=2, accelerator="cpu")
+trainer.fit(Model(), loader, loader)
+"""
+
+
+def test_a_child_run_of_lightning_in_a_dated_folder_has_the_rows_of_its_parent(trial, tmp_path, script):
+    script.write_text(LIGHTNING)
+    plain = tmp_path / "plain"
+    out = tmp_path / "a"
+    assert trial(plain, script, resumes=False, variables={"EPOCHS": "4"}) == 0
+    assert trial(out, script, variables={"EPOCHS": "2", "SEAMARK_KEEP_FINISHED": "1"}) == 0
+    trial(out, script, ends_job=True)
+    assert trial(out, script, variables={"EPOCHS": "4", "SEAMARK_RESUME_FROM": str(out)}) == 0, read(out)
+    child, reference = (max(home.glob("logs/1*")) / "lightning_logs/version_0" for home in (out, plain))
+    assert read(child, "metrics.csv") == read(reference, "metrics.csv")
+    assert os.listdir(child / "checkpoints") == os.listdir(reference / "checkpoints")

@@ -245,14 +245,14 @@ class Logs:
             self._continue_parent(path)
         self._spared.clear()
         self._note_absent_curves(sizes)
-        if replaced:
+        doubled = [path for path in doubled if path not in self.named_as_lost]
+        if replaced := [path for path in replaced if path not in self.named_as_lost]:
             tell_user(
                 f"{some([*map(os.path.relpath, replaced)], ', ')} no longer begins with the lines that the run has "
                 "written, so the resume takes nothing out of it, and the new lines follow at its end"
             )
-        short = [path for path in doubled if _is_short(path, sizes.get(path, 0))]
-        if unnamed := [path for path in short if path not in self.named_as_lost]:
-            tell_user(f"the run resumes, but lines that it had written are missing from {some(unnamed, ', ')}")
+        if short := [path for path in doubled if _is_short(path, sizes.get(path, 0))]:
+            tell_user(f"the run resumes, but lines that it had written are missing from {some(short, ', ')}")
         if doubled := [path for path in doubled if path not in short]:
             rotated = ", as may the copies that rotation makes" * any(map(_is_rotated, doubled))
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")

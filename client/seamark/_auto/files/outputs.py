@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import socket
 import tempfile
 import time
@@ -25,7 +26,7 @@ from seamark._auto.files.series import Series
 from seamark._auto.files.versions import FirstReads, Seals
 from seamark._auto.files.write_log import Sighting, WriteLog
 from seamark._auto.files.writers.of_process import Writers
-from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, ScriptPosition, is_loop
+from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, RunPhase, ScriptPosition, is_loop
 from seamark._auto.record import names
 from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Wrote, only
 from seamark._auto.record.parent import Parent
@@ -180,10 +181,10 @@ class Outputs:
         self.aside.step = step
         self.end_replay()
         self._remove_again(snapshot_at)
-        self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
-        self.writers.resume({} if is_of_parent else saved, snapshot_at)
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
+        self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
+        self.writers.resume({} if is_of_parent else saved, snapshot_at)
         self._hide_later_files(saved, snapshot_at or math.inf, is_custom_loop="levels" in saved)
 
     def _hide_later_files(self, saved: Metadata, snapshot_at: float, *, is_custom_loop: bool) -> None:
@@ -226,13 +227,18 @@ class Outputs:
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
         self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
-        if is_from_start and is_protected and is_custom_loop:
-            self._hide_later_files({}, 0.0, is_custom_loop=True)
+        if is_protected and is_custom_loop:
+            self.hide_files_of_steps()
         if self.own_checkpoints:
             tell_user(
                 f"Seamark has no state of this run, and the script has loaded {self.own_checkpoints[0]}. Unless "
                 "that is complete, with the RNG state, the result differs from that of an undisturbed run"
             )
+
+    def hide_files_of_steps(self) -> None:
+        """Hides what earlier attempts have written from the present custom loop on, which begins at its first step."""
+        if not self.script_resumes_itself:
+            self._hide_later_files({}, 0.0, is_custom_loop=True)
 
     def end_replay(self) -> None:
         """Makes all outputs visible. A diverted file that is still open replaces the real one."""
@@ -415,6 +421,16 @@ class Outputs:
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)
         self.writers.rewrites.before_leaving(path)
+
+    def before_rename(self, source: str, target: str) -> None:
+        """Notes that the script renames ``source``, and warns if that shifts the copies of a rotated log once more."""
+        for path in (source, target):
+            self.before_leaving(path)
+        is_repeated = self.position.phase is RunPhase.REPEATED_STEPS and source in self._existing
+        if is_repeated and not self.is_fresh(source):
+            self._removed.add(source)
+            name = re.sub(r"\.\d+$", "", os.path.relpath(source))
+            tell_user(f"a finished loop has repeated its last steps, and has renamed {name} or its copies once more")
 
     def skip_removal(self, path: str) -> None:
         """Notes a removal that the policy skips. If a step removes a rotated file yet again, that is its own error."""

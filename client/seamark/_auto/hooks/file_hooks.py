@@ -398,8 +398,7 @@ def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any
     if action is Action.DIVERT and outputs.is_fresh(source):
         discard(source)
         return
-    for path in (source, target):
-        outputs.before_leaving(path)
+    outputs.before_rename(source, target)
     original(src, dst)
     outputs.add(target, kind, is_new=is_new, is_renamed=True)
     if os.path.islink(target):

@@ -300,7 +300,11 @@ class ScriptRun:
         self.has_state = is_in_memory or not trainings or self.parent is not None
         resumes_itself = False
         if not self.has_state:
-            saved_at = max(directory.saved_at(self.record.absolute(each.directory)) for each in self.saved)
+            times = [directory.saved_at(self.record.absolute(each.directory)) for each in self.saved]
+            saved_at = max(times)
+            # The files then go back to the last state, as if the run had never reached the loops behind it.
+            while saved_at and not times.pop() and self.saved[-1].loop[0] and not self.notes.get(UNPROTECTED):
+                self.saved.pop()
             self.has_state = saved_at > 0
             prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
             resumes_itself = (prefers_newer or not self.has_state) and self._script_saved_at(earlier) > saved_at
@@ -402,7 +406,7 @@ class ScriptRun:
         self.note(UPDATED)
         self._report(RunEvent.LOOP_BEGUN)
         self.outputs.enter_stage()
-        if not self.saved:
+        if not self.saved or self.position.phase not in REPLAY:
             self.start_over()
 
     def end_training(self) -> None:
@@ -432,10 +436,12 @@ class ScriptRun:
         self.outputs.resume(saved, step, is_of_parent=is_of_parent)
 
     def start_over(self, *, is_protected: bool = True) -> None:
-        """Ends the replay, if there is one, without a state."""
+        """Begins a training loop without a state, which ends the replay if there is one."""
         if self.position.phase in REPLAY:
             self._report(RunEvent.REPLAY_ENDED)
             self.outputs.start_over(is_protected=is_protected, is_custom_loop=self.is_in_custom_loop)
+        elif self.is_in_custom_loop and self.is_repeated:
+            self.outputs.hide_files_of_steps()
 
     def leave_unprotected(self) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``."""

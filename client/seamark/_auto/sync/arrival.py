@@ -269,7 +269,7 @@ class Arrival:
             may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
 
         Returns:
-            The logs that it has named because they lack lines.
+            The logs of which the user has been told that they may lack lines.
         """
         if not (restored := self._ledger.restored()).roots and not restored.moments:
             return []
@@ -288,9 +288,10 @@ class Arrival:
             if has_size < size and any(is_below(path, root) for root in restored.roots):
                 short.append(path)
         torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
-        for warning in self._warnings(restored, moment, short, torn):
+        not_continued = set(map(self._real, restored.not_continued))
+        for warning in self._warnings(restored, moment, [path for path in short if path not in not_continued], torn):
             tell_user(warning)
-        return short
+        return [*short, *not_continued]
 
     def _warnings(self, restored: Restored, moment: Moment, short: list[str], torn: list[str]) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:
@@ -306,8 +307,9 @@ class Arrival:
                 f"{resumes}, but its files are those of step {oldest[1]}{loop}: what the script has written or removed "
                 "in between was not uploaded"
             )
-        if restored.left_out:
-            yield f"these files of the run were left out, and are not restored: {listed(restored.left_out)}"
+        # The setup code may have written them again.
+        if left_out := [path for path in restored.left_out if not os.path.lexists(self._real(path))]:
+            yield f"these files of the run were left out, and are not restored: {listed(left_out)}"
         if lost := set(map(self._real, (*restored.missing, *short))) - set(map(self._real, restored.left_out)):
             yield f"{resumes}, but these outputs were not stored in time, or can't be restored: {listed(lost)}"
         if torn:

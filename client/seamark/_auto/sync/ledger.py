@@ -63,6 +63,7 @@ class Restored(msgspec.Struct):
         sizes: the size of each restored file.
         missing, open, left_out: the files that were not stored, were being written, and were not meant to travel.
         in_the_way: the outputs whose names other files have.
+        not_continued: the outputs whose stored versions were put beside those of this host.
         has_damaged_list: whether a list could not be read.
         resumed_at: the moment of the first state that was restored afterwards.
     """
@@ -76,6 +77,7 @@ class Restored(msgspec.Struct):
     open: list[str] = []
     left_out: list[str] = []
     in_the_way: list[str] = []
+    not_continued: list[str] = []
     has_damaged_list: bool = False
     resumed_at: Moment | None = None
 

@@ -185,6 +185,7 @@ class Restorer:
                 restored.open += [path] if entry.is_open else []
         elif path in beside:
             self._hold(beside[path], entry, is_same=True)
+            restored.not_continued.append(path)
             if self.is_outdated and self.knowledge.is_exclusive(self._absolute(path)):
                 held.unsent.append(path)
             else:
@@ -202,11 +203,13 @@ class Restorer:
         self._bytes = 0
 
     def _name_both(self, moved: list[str], beside: list[str]) -> None:
-        start = "this machine had other versions of some outputs than the stored ones, so both are kept."
-        if shown := tuple(os.path.normpath(path) for path in moved):
-            tell_user(f"{start} The run continues with the stored ones. The others are {some(shown, ', ')}", shown)
-        if shown := tuple(os.path.normpath(path) for path in beside):
-            tell_user(f"{start} The run continues with this machine's. The stored ones are {some(shown, ', ')}", shown)
+        for paths, rest in (
+            (moved, "The run continues with the stored ones. The others are"),
+            (beside, "The run continues with this machine's, which may lack some of its rows. The stored ones are"),
+        ):
+            if shown := tuple(map(os.path.normpath, paths)):
+                start = "this machine had other versions of some outputs than the stored ones, so both are kept"
+                tell_user(f"{start}. {rest} {some(shown, ', ')}", shown)
 
     def _absolute(self, path: str) -> str:
         return os.path.normpath(os.path.join(self.working, path))

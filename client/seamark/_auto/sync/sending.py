@@ -77,6 +77,9 @@ class Sender:
             self._survey = survey = Survey(order, ledger, held, is_final=is_final)
             self._found = {survey.portable(path): status for path, status in survey.findings.outputs.items()}
             self._missing = set(map(survey.portable, survey.findings.unreadable))
+            if hurries:
+                # The next job has to know the files of the last steps, also if their rank was cut off.
+                survey.record.flush(syncs=True)
             if is_stored and not self._unstored_stamps():
                 return []
             try:

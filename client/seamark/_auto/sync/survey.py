@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
@@ -15,7 +16,7 @@ from seamark._auto.sync import disks
 from seamark._auto.sync.ledger import Holdings, Ledger, Mark, training_periods
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.ownership import Ownership
-from seamark._auto.sync.places import Barrier, Barriers
+from seamark._auto.sync.places import Barrier, Barriers, is_forbidden
 from seamark._auto.sync.selection import Selection
 from seamark._base.exceptions import RestartAbort
 from seamark._objects.store import StoreError
@@ -102,7 +103,7 @@ class Survey:
         foreign = {respelled(path, self._links) for path in order.foreign}
         return Selection(
             self.ownership,
-            Barriers(order.included, order.excluded, foreign, order.caches),
+            Barriers(_expanded(order.included), order.excluded, foreign, order.caches),
             order.working,
             places,
             training_periods(ledger.marks()),
@@ -164,3 +165,12 @@ class Survey:
         counts = Counter(folders.values())
         shown = {folder if counts[folder] > 1 else path for path, folder in folders.items()}
         return sorted(path.removeprefix(f"{self._order.working}/") for path in shown)
+
+
+def _expanded(included: Iterable[str]) -> list[str]:
+    """Returns the user's paths, with the matches of each pattern. Only its own name includes a possible secret."""
+    paths = []
+    for each in included:
+        matches = [] if os.path.lexists(each) else glob.glob(each)
+        paths += [each, *(path for path in matches if not is_forbidden(os.path.basename(path), is_folder=False))]
+    return paths

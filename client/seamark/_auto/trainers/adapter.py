@@ -131,9 +131,10 @@ class TrainerAdapter:
                 self.recorded = RecordedTraining(
                     self._script, None, str(output), name, is_first=is_first, trainer=trainer
                 )
-                rename_in_script(self._script.outputs.first_names(), [trainer])
             elif output is not None:
                 self.recorded = TrainerRecord(str(output), name, is_first=is_first)
+        self._trainer = trainer
+        self._restore_first_names()
         record = self.recorded or LoopRecord("")
         self._was_interrupted = (
             self.recorded is not None and self.recorded.was_there and urls.absolute(record.directory) not in _has_ended
@@ -168,7 +169,7 @@ class TrainerAdapter:
         self.lifecycle.close(is_exiting=isinstance(error, SystemExit))
         if self._state:
             self.run.close()
-        self._state = self._position.epoch = None
+        self._state = self._position.epoch = self._trainer = None
         if self._script:
             self._script.end_training()
 
@@ -205,6 +206,8 @@ class TrainerAdapter:
         Raises:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
+        # A logger may have made its folder only now.
+        self._restore_first_names()
         with refused_together():
             self._beside, self._frozen = beside, FrozenWeights(frozen, _names_of_weights(objects))
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
@@ -244,6 +247,10 @@ class TrainerAdapter:
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             name_protected(name)
+
+    def _restore_first_names(self) -> None:
+        if self._script:
+            rename_in_script(self._script.outputs.first_names(), [self._trainer])
 
     def _continue_parent(self) -> None:
         if not self.saved or not self.saved.get(BETWEEN_EPOCHS):

@@ -165,7 +165,8 @@ _OPTIONS = (
         "included_outputs",
         multiple=True,
         metavar="PATH",
-        help="Copy this file too, or all that is in this directory, whoever has written it. Can be repeated.",
+        help="Copy this file too, or all that is in this directory, whoever has written it. A name may be a "
+        "pattern, such as 'plot-*.png'. Can be repeated.",
     ),
     click.option(
         "--exclude-output",

@@ -3,18 +3,16 @@
 import json
 import os
 import struct
-import time
 from types import SimpleNamespace
 
 import pytest
 
-from seamark._auto.files.journal import Journal
 from seamark._auto.hooks import compiling
 from seamark._auto.sync import cache_entries, compile_cache
 from seamark._auto.sync.cache_entries import MOST_BYTES, MOST_BYTES_OF_OLDER, RECENTLY, CacheEntry
 from seamark._auto.sync.compile_cache import CompileCache
 from seamark._auto.sync.lists import digest_of
-from seamark._auto.sync.selection import Selection
+from seamark._auto.sync.places import Barriers
 from seamark._torch import compilers
 from seamark._worker.host.host_memory import HostMemory
 
@@ -198,8 +196,9 @@ def test_the_entries_of_a_shared_cache_are_bounded(size, written, used, stored, 
 def test_a_cache_in_the_working_directory_is_no_output_but_the_files_beside_it_are(tmp_path):
     outputs = {"ab/notes.txt": b"", "cache/data.bin": b"", f"{'a_long_name_' * 3}of_runs/log": b""}
     fill(tmp_path, USUAL | outputs | {f"{KERNEL}/add.cubin": b"", f"ab/{CODE}.main.o": b""})
-    rules = Selection(Journal([], str), [(0, time.time() + 9)], caches=[str(tmp_path)])
-    found = {os.path.relpath(path, tmp_path) for path, _ in rules.walk(str(tmp_path)) if os.path.isfile(path)}
+    barriers = Barriers(caches=[str(tmp_path)])
+    travelling = (path for path in tmp_path.rglob("*") if path.is_file() and not barriers.of(str(path), str(tmp_path)))
+    found = {os.path.relpath(path, tmp_path) for path in travelling}
     assert found == set(outputs)
 
 

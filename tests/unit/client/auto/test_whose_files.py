@@ -178,6 +178,13 @@ def test_the_user_can_name_an_input_a_secret_and_a_file_in_the_home_directory(ma
     assert len(stored(job)) == 3
 
 
+def test_a_pattern_includes_its_matches_but_no_secret(machine, tmp_path):
+    job = machine("a", included=[f"{tmp_path}/a/plot-*"])
+    for name in ("plot-1.png", "plot-2.png", "plot-3.pem"):
+        job.drop(name)
+    assert (job.checkpoint(1), stored(job)) == ([], ["plot-1.png", "plot-2.png"])
+
+
 def test_files_of_the_run_in_a_cache_or_the_home_directory_are_named(machine, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     job = machine("a")
@@ -231,8 +238,10 @@ def test_outputs_on_the_disk_of_the_checkpoints_do_not_travel(machine):
     assert job.order.places(Journal([])) == {str(job.home): False}
 
 
-def test_the_directories_outside_of_the_working_one():
+def test_the_directories_outside_of_the_working_one(monkeypatch):
+    monkeypatch.setattr(os.path, "isdir", lambda path: path != "/gone")
     events = [Wrote(path, "directory", 0, True) for path in ("/s/runs", "/s/runs/a", "/s/data", "/w/out")]
     events += [Wrote("/s/data/x", "binary", 0, True), Marked("/s/data/x", "input")]
-    events += [Wrote(path, "text", 1) for path in ("/m/best.pt", f"{Path.home()}/x", "/m/.cache/x", "/dev/shm/x")]
+    written = ("/m/best.pt", f"{Path.home()}/x", "/m/.cache/x", "/dev/shm/x", "/gone/x")
+    events += [Wrote(path, "text", 1) for path in written]
     assert OutputOrder("s3://bucket/run", "/w").places(Journal(events)).keys() == {"/w", "/s/runs/a", "/m"}

@@ -173,6 +173,8 @@ class _Table:
                 f"{os.path.relpath(self._path)} is continued, but it no longer has the rows that the parent wrote"
             )
         if rows:
+            # A run with a parent has got the file only now.
+            self._writer.metrics_keys = rows[0]
             with self._path.open("rb") as file:
                 lines = csv.reader(line.decode(errors="replace") for line in iter(file.readline, b""))
                 list(itertools.islice(lines, len(rows)))
