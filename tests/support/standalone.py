@@ -209,12 +209,19 @@ class Standalone(Run):
         return keeper
 
 
+def reference_environment() -> dict[str, str]:
+    """The variables for a run under plain torchrun, whose ranks could otherwise abort when they exit."""
+    paths = filter(None, (str(PROGRAMS / "calm_exit"), os.environ.get("PYTHONPATH")))
+    return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+
+
 def torchrun(script: Path, *arguments: str, ranks: int = 2, timeout: float = 150.0) -> str:
     """The output of a script that succeeds without Seamark's daemons."""
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     with tempfile.TemporaryDirectory() as logs:
         command = [*launcher, "--log-dir", logs, "--nproc-per-node", str(ranks), str(script), *arguments]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        env = reference_environment()
+        with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
             try:
                 output, _ = process.communicate(timeout=timeout)
             finally:
