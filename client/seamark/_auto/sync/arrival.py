@@ -118,7 +118,9 @@ class Arrival:
             with writing(), self._ledger.locked():
                 self._restored, self._held = self._ledger.restored(), self._ledger.holdings(self._directory)
                 if (host := self._restored.waiting.pop(root, None)) is not None:
-                    inside = {each: self._held.absent.pop(each) for each in _inside(self._held.absent, root)}
+                    absent = self._held.absent
+                    allowed = [each for each in _inside(absent, root) if self._is_allowed(each, absent[each])]
+                    inside = {each: absent.pop(each) for each in allowed}
                     self._held.absent_roots.remove(root)
                     restorer = self._restorer(Shelf(self._directory, host), OutputList())
                     restorer.write(root, restorer.compare(root, inside))
@@ -218,7 +220,7 @@ class Arrival:
         is_fit = root.startswith(".") or (root == place and may_hold_outputs(place, self._working))
         allowed = {}
         for path, entry in inside.items():
-            if (is_fit or self._is_included(path)) and is_allowed(path, entry, self._leads_to_included):
+            if (is_fit or self._is_included(path)) and self._is_allowed(path, entry):
                 allowed[path] = entry
             else:
                 # A later job may be allowed to restore it.
@@ -240,8 +242,8 @@ class Arrival:
     def _is_included(self, path: str) -> bool:
         return any(is_below(self._real(path), each) for each in self._included)
 
-    def _leads_to_included(self, path: str) -> bool:
-        return any(is_below(each, self._real(path)) for each in self._included)
+    def _is_allowed(self, path: str, entry: OutputEntry) -> bool:
+        return is_allowed(path, entry, lambda part: any(is_below(each, self._real(part)) for each in self._included))
 
     def _real(self, path: str) -> str:
         return os.path.normpath(os.path.join(self._working, path.replace("\0", "")))

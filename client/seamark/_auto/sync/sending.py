@@ -309,7 +309,8 @@ class Sender:
         for path, status in self._found.items():
             entry = self._held.entries.get(path)
             stamp = stamp_of(status.st_size, status.st_mtime_ns)
-            if entry and entry.kind != "directory" and status.st_mtime_ns > entry.mtime and stamp:
+            is_newer = entry is not None and entry.kind != "directory" and status.st_mtime_ns > entry.mtime
+            if stamp and (is_newer or path in self._missing):
                 stamps[path] = stamp
         return stamps
 

@@ -107,6 +107,10 @@ def test_an_upload_that_is_cut_short_leaves_a_list_of_what_is_missing(machine, s
         first.sender.send(first.order, 2, hurries=True)
     assert machine("b").resume(2).files() == {"early.pt": b"data"}
     assert ["not stored in time" in text and text.endswith("late.pt") for text in told] == [True]
+    told.clear()
+    sent.then = lambda key: None
+    machine("a").resume(2).checkpoint(3)
+    assert (sorted(machine("c").resume(3).files()), told) == (["early.pt", "late.pt"], [])
 
 
 def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, told):
@@ -389,13 +393,17 @@ def test_a_directory_outside_is_restored_when_the_script_names_it(machine, tmp_p
     first = machine("a", named=[str(out)])
     first.write(out / "best.pt")
     first.checkpoint(1)
+    shelf = Shelf(str(first.run), 0)
+    outputs = shelf.read(name := shelf.names()[0])
+    outputs.entries[f"{out}/.git/hooks/pre-commit"] = outputs.entries[f"{out}/best.pt"]
+    shelf.write(name, outputs)
     out.rename(tmp_path / "scratch/gone")
     second = machine("b").resume(1, named=[str(out)] * (how == "command line"))
     if how == "first write":
         second.checkpoint(2)
         assert not out.exists()
         second.arrival.before_write(f"{out}/log.txt")
-    assert (out / "best.pt").read_bytes() == b"data"
+    assert [(path.name, path.read_bytes()) for path in out.iterdir()] == [("best.pt", b"data")]
 
 
 def test_one_host_takes_over_the_outputs_of_two(machine, told):
