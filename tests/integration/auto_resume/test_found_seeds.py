@@ -1,8 +1,9 @@
-"""Seeds of the generator, with ``--outputs``, that have shown a wrong result without a warning."""
+"""Seeds of the generator, with ``--outputs`` or ``--in-use``, that have shown a wrong result without a warning."""
 
 import pytest
 
 from recipes.choices import outputs_of, recipe_of
+from recipes.in_use import in_use_of
 from recipes.runners import started
 from recipes.trial import try_recipe
 
@@ -12,6 +13,16 @@ SEEDS = {
     "a second Lightning trainer shuffles with the generator of a finished one": 921019,
     "a second Trainer starts its own persistent workers for evaluations": 921001,
     "the database of a module that is run from a package is taken back": 921022,
+    "a Trainer in a dated folder keeps its best checkpoint": 847020,
+    "two Trainers in a dated folder keep their states where a later job looks": 847028,
+}
+IN_USE = {
+    "a file of the user's in the output folder keeps its name": 101,
+    "a machine that is used again loses the curves that a resume has withdrawn": 104,
+    "a dated folder is continued behind a symlink": 115,
+    "a second trainer without a state keeps the lines of the first": 129,
+    "a sparse gradient can grow after a resume": 130,
+    "a numbered folder keeps its name beside that of a second run": 146,
 }
 
 
@@ -19,6 +30,17 @@ SEEDS = {
 def without_daemons(tmp_path_factory):
     with started(tmp_path_factory.mktemp("f"), has_daemons=False) as runners:
         yield runners
+
+
+@pytest.mark.parametrize("case", IN_USE)
+def test_a_seed_in_a_directory_that_is_in_use(without_daemons, tmp_path, case):
+    pytest.importorskip("h5py")
+    seed = IN_USE[case]
+    choices = in_use_of(seed) | {"hosts": "one"}
+    if choices["machines"] == "bucket":
+        choices["machines"] = "directory"
+    verdict = try_recipe(without_daemons, tmp_path, recipe_of(seed, **choices), seed)
+    assert not verdict.is_failure, verdict
 
 
 @pytest.mark.parametrize("case", SEEDS)

@@ -55,6 +55,15 @@ def test_a_script_that_starts_its_ranks_with_multiprocessing(tmp_path: Path, met
     assert "faster" not in check_kills_and_sigterm(tmp_path, script, [sys.executable, *script])
 
 
+def test_each_spawned_rank_keeps_the_dated_log_that_it_opens_before_it_has_a_group(tmp_path: Path) -> None:
+    text = (LAUNCHED / "spawning.py").read_text().replace("import sys", "import sys\nimport time")
+    text = text.replace("    dist.init", '    log = open(f"{time.time_ns()}-of-{rank}.log", "w")\n    dist.init')
+    (script := tmp_path / "logging_ranks.py").write_text(text.replace("losses.append(", "print(rank, file=log); ("))
+    run_with_faults(tmp_path, "backward:8", [sys.executable, script, "spawn"])
+    for rank in "01":
+        assert [path.read_text().split() for path in tmp_path.glob(f"out/*-of-{rank}.log")] == [[rank] * 18]
+
+
 def test_accelerate_launch(tmp_path: Path) -> None:
     # This is the way in which it starts several processes itself. The script then chooses the processor.
     options = ["--multi_gpu", "--num_processes", "2", "--main_process_port", str(free_ports(1)[0])]
