@@ -26,6 +26,7 @@ for folder in range(int(sys.argv[1])):
 
 def write_outputs():
     if files and not size:
+        os.mkdir("out")
         subprocess.run([sys.executable, "-I", "-c", COPIES, str(files // FILES_IN_FOLDER)], check=True)
     for number in range(files if size else 0):
         os.makedirs(folder := f"out/{number // FILES_IN_FOLDER}", exist_ok=True)

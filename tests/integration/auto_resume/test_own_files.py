@@ -4,6 +4,7 @@ import importlib.util
 import os
 import re
 import shutil
+import time
 
 import pytest
 
@@ -73,6 +74,19 @@ def test_a_log_that_is_no_longer_the_one_of_the_run_is_not_cut(trial, tmp_path, 
     assert trial(out, script) == 0, read(out)
     assert read(out, "log.txt").startswith(other)
     assert any("log.txt no longer begins with" in note for note in notes(out))
+
+
+def test_a_remark_that_the_user_adds_to_the_log_of_a_stopped_run_is_kept(trial, tmp_path, script):
+    stop = "(epoch, step) == (1, 0) and 'STOP' in os.environ and os.kill(os.getpid(), signal.SIGTERM)"
+    write(script, "log = open('log.txt', 'w')", step=f"print(epoch, step, file=log, flush=True); {stop}")
+    out = tmp_path / "a"
+    assert [trial(out, script, variables={"STOP": "1"}), trial(out, script, ends_job=True)] == [143, 0]
+    with (out / "log.txt").open("a") as log:
+        log.write("looks fine\n")
+    os.utime(out / "log.txt", (0, time.time() + 3_600))
+    assert trial(out, script) == 0, read(out)
+    assert len(read(out, "log.txt").splitlines()) == 12
+    assert [path.read_text().endswith("looks fine\n") for path in out.glob("log.txt.before-step-*")] == [True]
 
 
 def test_starting_from_scratch_keeps_what_a_resume_had_set_aside(trial, tmp_path, script):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Iterable, Mapping
@@ -29,6 +30,7 @@ from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import SAME_RUN
+from seamark._engine.intervals import Failures
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
@@ -297,6 +299,8 @@ class RecordedTraining(TrainerRecord):
         if saved is None:
             script.start_over()
         else:
+            if Failures(*saved.get("failures", ())).is_stopped and not self._is_of_parent:
+                script.outputs.note_stop(saved.get("taken_at", math.inf))
             script.resume(saved, number, step, is_of_parent=self._is_of_parent)
         if self._leads_host:
             self.note(RESUMED, step)

@@ -49,10 +49,12 @@ class Aside:
     Attributes:
         step: the step from which this process resumes.
         attempt: as in `Piece`.
+        changed_by_others: the files that have changed while no job of the run was there to write them.
     """
 
     def __init__(self, record: RunRecord) -> None:
         self._record, self.step, self.attempt = record, 0, f"{record.job} {record.restarts}"
+        self.changed_by_others: set[str] = set()
         self._cuts: dict[str, list[Piece]] = {}
         self.before_change: Callable[[str], object] = bool
         """Is told each file that is about to be moved, cut or overwritten."""
@@ -146,7 +148,8 @@ class Aside:
         """Drops the pieces of a log that the script rotates or removes. Its new lines can't be counted after that."""
         for piece in self._cuts.pop(path, ()):
             with contextlib.suppress(OSError):
-                self.drop(piece)
+                if not piece.is_foreign:
+                    self.drop(piece)
 
     def settle(self, *, is_end: bool, of_all_ranks: bool = False) -> None:
         """Drops the pieces that the run has written again. At its end, puts the others beside their originals."""
@@ -155,7 +158,8 @@ class Aside:
             with contextlib.suppress(OSError):
                 if piece.rank != self._record.rank and not of_all_ranks:
                     continue
-                if not piece.is_waiting and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
+                may_go = not piece.is_waiting and not piece.is_foreign
+                if may_go and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
                     self.drop(piece)
                 elif is_end:
                     left.append(os.path.relpath(self.put_beside(piece)))
@@ -181,7 +185,9 @@ class Aside:
         kept, original = map(self._record.portable, (str(directory / os.urandom(8).hex()), path))
         rank = self._record.rank if rank is None else rank
         working = self._record.absolute(".")
-        return Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting, working)
+        piece = Piece(original, kept, rank, time.time(), self.attempt, start, self.step, is_waiting, working)
+        piece.is_foreign = path in self.changed_by_others
+        return piece
 
     def _create(self, create: Callable[[], T]) -> T:
         """Calls ``create``, which makes a file in the pieces' directory. Any rank may remove that while it is empty."""

@@ -28,7 +28,7 @@ from seamark._auto.files.write_log import Sighting, WriteLog
 from seamark._auto.files.writers.of_process import Writers
 from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, RunPhase, ScriptPosition, is_loop
 from seamark._auto.record import names
-from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Wrote, only
+from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Writing, Wrote, only
 from seamark._auto.record.parent import Parent
 from seamark._base import script_files
 from seamark._worker.connection.notices import log_only, some, tell_user
@@ -43,6 +43,8 @@ MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
 ``MOST_PATHS`` applies per kind, separately to training and setup. ``MOST_IN_DIRECTORY`` applies per directory, to setup
 only.
 """
+LONGEST_EXIT = 60.0
+"""For how many seconds after its last snapshot a stopped job may still write."""
 REMOVED_LATER = "removed after its loop"
 """The name of the `Note` with a file that an earlier stage has written and a training loop has removed."""
 
@@ -106,6 +108,12 @@ class Outputs:
         self._counts = Counter[object]((each.kind, each.is_of_loop) for each in journal.first.values())
         self._diverted: list[tuple[str, IO[bytes], weakref.ref[Any]]] = []
         self._existing = [path for path in journal.first if journal.is_changed_after(path, 0) and os.path.isfile(path)]
+        self._first_times: dict[str, float] = {}
+        """The modification times that the run's files had when this job began."""
+        if all(each.job != record.job for each in earlier):
+            for path in {*self._existing, *(record.absolute(each.path) for each in only(Writing, earlier))}:
+                with contextlib.suppress(OSError):
+                    self._first_times[path] = os.path.getmtime(path)
         for path, each in journal.first.items():
             if each.kind == "checkpoint" and each.is_of_loop:
                 script_files.note_checkpoint(path)
@@ -165,6 +173,11 @@ class Outputs:
         self.logs.flush()
         self.writers.finish()
         self.aside.settle(is_end=True, of_all_ranks=is_last_rank)
+
+    def note_stop(self, stopped_at: float) -> None:
+        """Notes that the last job has ended right after its snapshot, so that any later change is another's."""
+        times = self._first_times.items()
+        self.aside.changed_by_others = {path for path, at in times if at > stopped_at + LONGEST_EXIT}
 
     def resume(self, saved: Metadata, step: int, *, is_of_parent: bool = False) -> None:
         """Takes the files back to the snapshot ``saved``. Call it when the replay has ended with a state."""

@@ -34,6 +34,7 @@ class Piece(msgspec.Struct, omit_defaults=True):
         step: the step from which the run has resumed.
         is_waiting: whether a resume has yet to decide what becomes of the piece.
         working: the working directory of the job, for a reader that has no other way to resolve the paths.
+        is_foreign: whether it may have bytes of another writer, so that it is never dropped.
     """
 
     path: str
@@ -45,6 +46,7 @@ class Piece(msgspec.Struct, omit_defaults=True):
     step: int = 0
     is_waiting: bool = False
     working: str = ""
+    is_foreign: bool = False
 
     def encoded(self) -> bytes:
         """Returns the description. Unlike msgspec, the json module accepts file names that are not valid UTF-8."""
