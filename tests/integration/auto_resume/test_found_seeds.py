@@ -15,6 +15,7 @@ SEEDS = {
     "the database of a module that is run from a package is taken back": 921022,
     "a Trainer in a dated folder keeps its best checkpoint": 847020,
     "two Trainers in a dated folder keep their states where a later job looks": 847028,
+    "a rotated log that has grown to its earlier size again is named": 961002,
 }
 IN_USE = {
     "a file of the user's in the output folder keeps its name": 101,

@@ -233,8 +233,8 @@ class Logs:
                     continue
                 self._note_write(path)
                 if self._has_other_beginning(path, sizes.get(path)):
-                    replaced.append(path)
-                    self._measure(path)
+                    (doubled if _is_rotated(path) else replaced).append(path)
+                    self._go_on(path)
                     continue
                 try:
                     doubled += [path] * (not is_finished and not self._cut_back(path, sizes.get(path)))
@@ -258,8 +258,8 @@ class Logs:
             tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
 
     def _has_other_beginning(self, path: str, size: int | None) -> bool:
-        """Whether another writer has replaced the ``size`` bytes that a log had at the snapshot."""
-        if not size or path not in self._ends or _is_rotated(path):
+        """Whether a rotation or another writer has replaced the ``size`` bytes that a log had at the snapshot."""
+        if not size or path not in self._ends:
             return False
         return os.path.getsize(path) >= size and _end_of(path, size) != self._ends[path]
 
