@@ -37,6 +37,7 @@ from seamark._auto.record.fingerprint import ARGUMENTS, Sources
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
 from seamark._auto.record.stored_records import has_peers
 from seamark._auto.run.ending import ENDED, Ending
+from seamark._auto.sync.disks import disk_of
 from seamark._auto.sync.from_parent import restore_outputs_of
 from seamark._auto.sync.of_run import TRAVELS, Travel
 from seamark._base import urls
@@ -550,6 +551,7 @@ class ScriptRun:
         self.record.add(Note(FINISHED, links), uploads=False)
         if has_peers():
             self.record.flush(syncs=True)
+            self._remove_links_of_host()
         # In Lightning, rank 0 has started the others, and they may be killed when it exits.
         end = time.monotonic() + EXIT_PATIENCE
         while len(done := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
@@ -562,14 +564,25 @@ class ScriptRun:
                 break
             time.sleep(0.05)
         self.outputs.finish(is_last_rank=True)
-        earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
-        self.remove_links([*earlier, *(path for note in done for path in note.value)])
+        self.remove_links(self._links_at_end(done))
         states = [self.record.absolute(each.directory) for each in self.trainings]
         self.ending.dead_ends = {each.number for each in self.trainings if f"{DEAD_END} {each.number}" in self.notes}
         if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
             return
         for path in states if directory.remove_finished(self.directory, states) else ():
             report_found(path, None)
+
+    def _links_at_end(self, finished_ranks: list[Note]) -> list[str]:
+        earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
+        return [*earlier, *(path for note in finished_ranks for path in note.value)]
+
+    def _remove_links_of_host(self) -> None:
+        """Removes the links on this host's own disks once its ranks have finished. The job's last rank can't."""
+        first = self.record.rank - int(os.environ.get("LOCAL_RANK", "0"))
+        ranks = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        done = [note for note in self._present(FINISHED) if note.rank in ranks]
+        if len(done) == len(ranks):
+            self.remove_links(link for link in self._links_at_end(done) if not disk_of(link).is_shared)
 
     def remove_links(self, links: Iterable[str]) -> None:
         """Removes Seamark's symlinks, and the directories that the script created only to hold them."""
