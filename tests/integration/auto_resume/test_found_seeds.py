@@ -24,6 +24,7 @@ IN_USE = {
     "a second trainer without a state keeps the lines of the first": 129,
     "a sparse gradient can grow after a resume": 130,
     "a numbered folder keeps its name beside that of a second run": 146,
+    "a numbered folder to which only native code writes stays the run's": 962005,
 }
 
 

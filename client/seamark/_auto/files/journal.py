@@ -17,7 +17,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from seamark._auto.record.events import UPDATED, Event, Marked, Note, TrainingStarted, Wrote, only
+from seamark._auto.record.events import UPDATED, Event, Marked, Note, TrainingStarted, Writing, Wrote, only
 from seamark._auto.record.names import STAMP, pattern_of
 
 NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.(lock|code/sources)$")
@@ -71,6 +71,8 @@ class Journal:
             # Another rank may have been quicker to note the same file.
             known.is_new |= event.is_new and event.stage == known.stage
             self._note_change(path, event.stage)
+        for writing in only(Writing, events):
+            self._note_change(os.path.dirname(absolute(writing.path)), writing.stage)
         # What training writes is an output, also if the code between two loops reads it.
         self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.is_of_loop}
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()

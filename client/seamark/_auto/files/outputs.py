@@ -409,6 +409,13 @@ class Outputs:
         elif sighting == "made" and path in self.written:
             self.write_log.add("made in setup", path)
 
+    def note_native_write(self, path: str) -> None:
+        """Notes that compiled code creates or rewrites a file. That makes a folder of the run an output."""
+        stage = self.position.stage
+        self.note_sighting(path, "wrote" if stage else "opened")
+        if stage and self.is_own(folder := os.path.dirname(path)):
+            self.add(folder, "directory", is_new=False)
+
     def _count(self, path: str, kind: Kind) -> bool:
         """Counts a new path, and returns True, unless the record has reached one of its limits."""
         is_in_loop = self.position.phase in IN_LOOP

@@ -59,9 +59,11 @@ def _patch_h5py() -> None:
             run = current_run()
             if run and mode not in ("r", None) and (path := path_of_script(run, name, writes=True)):
                 run.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
-                # Many libraries open a dataset for writing, and never change it.
-                creates = run.position.stage and not os.path.lexists(path)
-                run.outputs.note_sighting(path, "wrote" if creates else "opened")
+                if mode in ("a", "r+") and os.path.lexists(path):
+                    # Many libraries open a dataset for writing, and never change it.
+                    run.outputs.note_sighting(path, "opened")
+                else:
+                    run.outputs.note_native_write(path)
             elif run and mode not in ("r", None):
                 note_unwatched(run, name)
             original(file, name, mode, *more, **named)
@@ -76,7 +78,7 @@ def _patch_parquet() -> None:
         run = current_run()
         if run and (path := path_of_script(run, where, writes=True)):
             run.outputs.parent_files.before_write(path)
-            run.outputs.note_sighting(path, "wrote" if run.position.stage else "opened")
+            run.outputs.note_native_write(path)
             if run.position.phase in IN_LOOP:
                 run.outputs.writers.rewrites.before_write(path)
         elif run:
