@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 import tempfile
@@ -30,8 +31,12 @@ def checkpoint_dir(recipe: Recipe) -> Iterator[str]:
     if recipe["machines"] == "directory":
         with tempfile.TemporaryDirectory(prefix="seamark-", dir=OTHER_DISK) as directory:
             yield directory
+    elif recipe["machines"] == "bucket":
+        # Otherwise the job would ask the real service.
+        assert os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://127.0.0.1:"), "no local bucket is running"
+        yield f"s3://bucket/{secrets.token_hex(8)}"
     else:
-        yield f"s3://bucket/{secrets.token_hex(8)}" if recipe["machines"] == "bucket" else ""
+        yield ""
 
 
 def variables_of(disk: str, recipe: Recipe) -> dict[str, str]:

@@ -34,20 +34,19 @@ def without_daemons(tmp_path_factory):
         yield runners
 
 
-@pytest.mark.parametrize("case", IN_USE)
-def test_a_seed_in_a_directory_that_is_in_use(without_daemons, tmp_path, case):
+def check(runners, home, seed, choices):
     pytest.importorskip("h5py")
-    seed = IN_USE[case]
-    choices = in_use_of(seed) | {"hosts": "one"}
     if choices["machines"] == "bucket":
         choices["machines"] = "directory"
-    verdict = try_recipe(without_daemons, tmp_path, recipe_of(seed, **choices), seed)
+    verdict = try_recipe(runners, home, recipe_of(seed, **choices), seed)
     assert not verdict.is_failure, verdict
 
 
 @pytest.mark.parametrize("case", SEEDS)
 def test_a_seed(without_daemons, tmp_path, case):
-    pytest.importorskip("h5py")
-    seed = SEEDS[case]
-    verdict = try_recipe(without_daemons, tmp_path, recipe_of(seed, **outputs_of(seed)), seed)
-    assert not verdict.is_failure, verdict
+    check(without_daemons, tmp_path, SEEDS[case], outputs_of(SEEDS[case]))
+
+
+@pytest.mark.parametrize("case", IN_USE)
+def test_a_seed_in_a_directory_that_is_in_use(without_daemons, tmp_path, case):
+    check(without_daemons, tmp_path, IN_USE[case], in_use_of(IN_USE[case]) | {"hosts": "one"})

@@ -47,7 +47,7 @@ from torch.utils.data import DataLoader
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import reason_of, refuse
 from seamark._auto.adapters.attributes import AttributeState, Holder
-from seamark._auto.adapters.one_name import rename_in_script
+from seamark._auto.adapters.one_name import Renaming, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord
 from seamark._auto.adapters.trainings import RecordedTraining, describe, name_protected, packed_files
 from seamark._auto.record.names import DIRECTORY
@@ -128,9 +128,9 @@ class TrainerAdapter:
         self.recorded: TrainerRecord | None = None
         with explained():
             if output is not None and self._script:
-                self.recorded = RecordedTraining(
-                    self._script, None, str(output), name, is_first=is_first, trainer=trainer
-                )
+                # An attempt that has failed in its setup code may have made the folder.
+                folder = Renaming(self._script.outputs.first_names()).of(str(output))
+                self.recorded = RecordedTraining(self._script, None, folder, name, is_first=is_first, trainer=trainer)
             elif output is not None:
                 self.recorded = TrainerRecord(str(output), name, is_first=is_first)
         self._trainer = trainer
