@@ -45,6 +45,8 @@ def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
     shows in full.
     """
     rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
+    # The name of a file may have bytes that no message can carry.
+    text, rest = (each.encode(errors="backslashreplace").decode() for each in (text, rest))
     if not hand_over(legacy.worker_report, notice=without_passwords(text + rest)):
         _warn(text)
         return

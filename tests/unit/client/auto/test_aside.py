@@ -38,7 +38,7 @@ def test_a_file_is_taken_back_although_another_rank_removes_the_empty_directory(
 
 
 @pytest.mark.parametrize("is_on_machine", [True, False])
-def test_pieces_survive_the_deletion_of_their_run(tmp_path, is_on_machine):
+def test_pieces_survive_the_deletion_of_their_run(tmp_path, is_on_machine, caplog):
     (run := tmp_path / "saves/_seamark-1").mkdir(parents=True)
     (work := tmp_path / "work").mkdir()
     names = [os.fsdecode(b"caf\xe9.db"), "x" * 251 + ".csv"]
@@ -54,6 +54,7 @@ def test_pieces_survive_the_deletion_of_their_run(tmp_path, is_on_machine):
     directory.delete(str(run))
     assert ((work / names[0]).read_bytes(), run.exists()) == (b"1\n2\n", False)
     assert [path.read_bytes() for path in work.glob("*.before-step-0")] == [b"2\n"]
+    assert "caf\\udce9.db" in caplog.text
 
 
 def test_a_log_is_cut_although_the_working_directory_is_read_only(tmp_path, monkeypatch):
