@@ -12,7 +12,7 @@ from typing import BinaryIO
 from seamark._auto.sync.lists import CHUNK_BYTES, OutputEntry, digest_of
 
 
-class Version(Enum):
+class FileVersion(Enum):
     """What this host has at the path of a stored output."""
 
     MISSING = auto()
@@ -30,7 +30,7 @@ def stamp_of(size: int, mtime: int) -> str:
     return f"{size} {mtime}" if mtime % 1_000_000_000 else ""
 
 
-def version_at(path: str, entry: OutputEntry, *, left: str = "", is_log: bool = False) -> Version:
+def version_at(path: str, entry: OutputEntry, *, left: str = "", is_log: bool = False) -> FileVersion:
     """Judges what is at ``path``.
 
     Args:
@@ -40,36 +40,36 @@ def version_at(path: str, entry: OutputEntry, *, left: str = "", is_log: bool = 
     try:
         own = os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):
-        return Version.MISSING
+        return FileVersion.MISSING
     if entry.kind == "directory":
-        return Version.SAME if os.path.isdir(path) else Version.UNKNOWN
+        return FileVersion.SAME if os.path.isdir(path) else FileVersion.UNKNOWN
     # The user may have moved a file, and left a symlink.
     status = os.stat(path) if entry.kind == "file" and os.path.isfile(path) else own
     stamp = stamp_of(status.st_size, status.st_mtime_ns)
     if entry.kind == "link" and stat.S_ISLNK(status.st_mode) and os.readlink(path) == entry.target:
-        return Version.SAME
+        return FileVersion.SAME
     if stamp and stamp == left:
-        return Version.LATER
+        return FileVersion.LATER
     if stat.S_ISLNK(status.st_mode):
-        return Version.REPLACEABLE if f"-> {os.readlink(path)}" in entry.earlier else Version.UNKNOWN
+        return FileVersion.REPLACEABLE if f"-> {os.readlink(path)}" in entry.earlier else FileVersion.UNKNOWN
     if entry.kind != "file" or not stat.S_ISREG(status.st_mode):
-        return Version.UNKNOWN
+        return FileVersion.UNKNOWN
     if stamp and stamp == stamp_of(entry.size, entry.mtime) and not entry.is_open:
-        return Version.SAME
+        return FileVersion.SAME
     return _version_of_content(path, status.st_size, entry, is_log=is_log)
 
 
-def _version_of_content(path: str, size: int, entry: OutputEntry, *, is_log: bool) -> Version:
+def _version_of_content(path: str, size: int, entry: OutputEntry, *, is_log: bool) -> FileVersion:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         if size > entry.size and is_log and _has_ends_of(file, entry):
-            return Version.LATER
+            return FileVersion.LATER
         if size == entry.size or any(each.startswith(f"{size} ") for each in entry.earlier):
             chunks = tuple(map(digest_of, _pieces_of(file)))
             if size == entry.size and chunks == entry.chunks:
-                return Version.SAME
+                return FileVersion.SAME
             if OutputEntry("file", 0, 0, size, chunks).version in entry.earlier:
-                return Version.REPLACEABLE
-    return Version.UNKNOWN
+                return FileVersion.REPLACEABLE
+    return FileVersion.UNKNOWN
 
 
 def _has_ends_of(file: BinaryIO, entry: OutputEntry) -> bool:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from seamark._auto.files import aside
 from seamark._auto.files.writers.databases import COMPANIONS
 from seamark._auto.sync import disks
-from seamark._auto.sync.comparing import Version, has_content, is_beginning_of, stamp_of, version_at
+from seamark._auto.sync.comparing import FileVersion, has_content, is_beginning_of, stamp_of, version_at
 from seamark._auto.sync.ledger import Holdings, Restored
 from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
 from seamark._auto.sync.sending import LOGS, signature
@@ -24,7 +24,7 @@ from seamark._worker.connection.notices import print_line, some, tell_user
 MOST_VERSIONS = 8
 LINE_EVERY = 10.0
 
-Wanted = dict[str, tuple[OutputEntry, Version]]
+Wanted = dict[str, tuple[OutputEntry, FileVersion]]
 
 
 class FileKnowledge(NamedTuple):
@@ -86,29 +86,29 @@ class Restorer:
         is_shared = is_at_home and disks.disk_of(self._absolute(root)).is_shared
         for path, entry in entries.items():
             version = versions[path]
-            database = versions.get(_database_of(path), Version.MISSING)
-            if database is Version.LATER or (version is Version.MISSING and is_shared):
+            database = versions.get(_database_of(path), FileVersion.MISSING)
+            if database is FileVersion.LATER or (version is FileVersion.MISSING and is_shared):
                 # The job has merged this journal into its database, or has removed the file.
                 continue
-            if version is Version.LATER or (is_at_home and version not in (Version.SAME, Version.MISSING)):
+            if version is FileVersion.LATER or (is_at_home and version not in (FileVersion.SAME, FileVersion.MISSING)):
                 self.has_found_files = True
                 self._hold(path, entry)
                 self.held.unsent += [path] if entry.is_own else []
-            elif version is Version.SAME:
+            elif version is FileVersion.SAME:
                 self.has_found_files |= entry.kind == "file"
                 self._hold(path, entry, is_same=True)
             else:
                 wanted[path] = entry, version
         return wanted
 
-    def _version_of(self, path: str, entry: OutputEntry) -> Version:
+    def _version_of(self, path: str, entry: OutputEntry) -> FileVersion:
         place = self._absolute(path)
         is_log = entry.is_open or path.endswith(LOGS) or self.knowledge.is_log(place)
         if later := self.newest.entries.get(path):
             entry = replace(entry, earlier=(*entry.earlier, later.version))
         with contextlib.suppress(OSError):
             return version_at(place, entry, left=self.outputs.left.get(path, ""), is_log=is_log)
-        return Version.UNKNOWN
+        return FileVersion.UNKNOWN
 
     def _hold(self, path: str, entry: OutputEntry, *, is_same: bool = False) -> None:
         """Notes that this host has an output. The machine before may be used again, and keeps this version."""
@@ -132,9 +132,9 @@ class Restorer:
 
         def on_taken_name(relative: str, place: str, downloaded: str) -> Outcome:
             path = prefix + relative
-            version = wanted[path][1] if path in wanted else Version.UNKNOWN
+            version = wanted[path][1] if path in wanted else FileVersion.UNKNOWN
             has_journal = any(os.path.lexists(place + ending) for ending in COMPANIONS)
-            if not has_journal and (version is Version.REPLACEABLE or is_beginning_of(place, downloaded)):
+            if not has_journal and (version is FileVersion.REPLACEABLE or is_beginning_of(place, downloaded)):
                 aside.replace(place, downloaded)
                 return "written"
             gives_way = self.knowledge.is_exclusive(self._absolute(path)) and not self.is_outdated and not has_journal
@@ -168,7 +168,7 @@ class Restorer:
             with contextlib.suppress(OSError):
                 if entry.kind == "directory":
                     aside.remove_stored_version(place, is_folder=True)
-                elif version_at(place, replace(entry, size=-1)) is Version.REPLACEABLE:
+                elif version_at(place, replace(entry, size=-1)) is FileVersion.REPLACEABLE:
                     aside.remove_stored_version(place)
 
     def _stored_version(self, path: str) -> str:

@@ -35,7 +35,7 @@ Period = tuple[float, float]
 
 
 @dataclass
-class Findings:
+class FoundFiles:
     """The result of one look at a host's files.
 
     Attributes:
@@ -86,9 +86,9 @@ class Selection:
     takes_strays: bool = False
     is_final: bool = False
 
-    def find(self) -> Findings:
+    def find(self) -> FoundFiles:
         """Looks at the disks."""
-        self._found = found = Findings()
+        self._found = found = FoundFiles()
         self._walked: set[str] = set()
         ownership = self.ownership
         for path in ownership.written:
