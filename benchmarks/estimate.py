@@ -13,8 +13,8 @@ import torch
 
 from harness.lost_time import DAY, HOUR, Costs, Cycle, Kill
 from harness.lost_time_report import markdown_table, percent, span
-from seamark._engine.intervals import Failures
 from seamark._state.checksums import pieces
+from seamark._storage.host_plan import Failures
 from seamark._storage.memory.copying import gpu_piece_bytes
 from seamark._storage.memory.mirror import rest_after
 

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from typing import NamedTuple
 
-from seamark._base.job_settings import MAX_INTERVAL
-from seamark._engine.intervals import best_interval, longest_interval
+from seamark._storage import host_plan
 
 HOUR, DAY = 3600.0, 86400.0
 RAREST, DENSEST = 30 * DAY, 600.0
@@ -129,9 +128,13 @@ class Costs:
         if self.is_peer:
             return (max(self.step, math.sqrt(2 * (copy + write) * between_rollbacks)),) * 2
         # Each of these two faults starts a new job, and the limit depends on a job's age. This is its mean age.
-        longest = longest_interval(between_faults / (preemptions + lost_hosts) / 2, MAX_INTERVAL.default)
-        saves = best_interval(max(write, 1.0), between_faults / lost_hosts, longest)
-        return max(self.step, best_interval(copy, between_rollbacks, saves)), saves
+        age = between_faults / (preemptions + lost_hosts) / 2
+        seconds = 1e6 * between_faults
+        failures = host_plan.Failures(
+            seconds, total=round(seconds / between_rollbacks), lost_memories=round(1e6 * lost_hosts)
+        )
+        plan = host_plan.plan_for(host_plan.FULL, host_plan.Costs(copy, write, age), failures, host_plan.Wishes())
+        return max(self.step, min(plan.snapshot_every, plan.save_every)), plan.save_every
 
     def lost(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> float:
         """The share of the time that a long run loses."""

@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 
+from seamark._base.oom_kills import CGROUPS, OWN_CGROUP
 
-def free_bytes(cgroups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> int:
+
+def free_bytes(cgroups: Path = CGROUPS, own: Path = OWN_CGROUP) -> int:
     """Returns how many bytes this process can allocate before its host, container or Slurm job runs out of memory."""
-    free: int = psutil.virtual_memory().available
+    return max(0, min(free for _, free in _limits(cgroups, own)))
+
+
+def total_bytes() -> int:
+    """Returns the memory of this process's host, container or Slurm job, whichever is least."""
+    return min(limit for limit, _ in _limits(CGROUPS, OWN_CGROUP))
+
+
+def _limits(cgroups: Path, own: Path) -> Iterator[tuple[int, int]]:
+    """Yields each limit on this process's memory, and the bytes that are free below it."""
+    host = psutil.virtual_memory()
+    yield host.total, host.available
     for _, controllers, path in (line.split(":", 2) for line in (own.read_text() if own.exists() else "").splitlines()):
         if not controllers:
             mount, files, cache = cgroups, ("memory.max", "memory.current"), "{}_file"
@@ -29,5 +43,4 @@ def free_bytes(cgroups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/s
                 limit, usage = (int((directory / name).read_text()) for name in files)
                 counts = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
                 cached = sum(int(counts[cache.format(kind)]) for kind in ("active", "inactive"))
-                free = min(free, limit - usage + cached)
-    return max(free, 0)
+                yield limit, limit - usage + cached

@@ -63,13 +63,19 @@ MIRROR_INTERFACE = _declare(
     "operate/hosts.md#copies-of-snapshots", "Gloo's interface")
 SAVE_EVERY: JobSetting[float | None] = _declare(
     "SEAMARK_SAVE_EVERY", INTERVAL, None,
-    "The time between the checkpoints of `track` and `--auto-resume`. The script's `save_every` takes precedence. "
-    "SIGTERM and the end of a tracked loop always write a checkpoint.",
+    "The time from the end of a checkpoint of `track` or `--auto-resume` to the next. The script's `save_every` takes "
+    "precedence. SIGTERM and the end of a tracked loop always write a checkpoint.",
     "train/snapshots.md#the-disk", "automatic")
 MAX_INTERVAL = _declare(
     "SEAMARK_MAX_INTERVAL", BOUNDED, 1800.0,
-    "The limit of the automatic intervals of snapshots, copies and checkpoints. `none` is a day.",
+    "The limit of the automatic intervals of snapshots, copies and checkpoints, unless these would block training or "
+    "load the storage too much. `none` is a day.",
     "train/snapshots.md#snapshot-interval")
+PLAIN_CHECKPOINTS: JobSetting[bool | None] = _declare(
+    "SEAMARK_PLAIN_CHECKPOINTS", Switch(), None,
+    "Has one rank write each model shard of a checkpoint, as a file that `torch.load` reads. If off, all ranks divide "
+    "the writing of a large state.",
+    "train/snapshots.md#the-disk", "on for `track` in a directory")
 PLAIN_SAVE_AT_SIGTERM = _declare(
     "SEAMARK_PLAIN_SAVE_AT_SIGTERM", Switch(), False,
     "SIGTERM leaves an ordinary checkpoint in a directory, and not an emergency checkpoint, even for a large state.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from seamark._base.job_settings import PLAIN_CHECKPOINTS
 from seamark._objects.archive import Archive
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.disk.disk_storage import DiskStorage
@@ -27,7 +28,7 @@ def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], st
     if error := next(filter(None, gather(error)), ""):
         return error
     storage = DiskStorage(directory, call, shards, None)
-    storage.reports = False
+    storage.reports, storage.may_divide = False, directory.has_manifests and not PLAIN_CHECKPOINTS.read()
     with call.saving():
         return storage.write(step, state)
 
@@ -48,7 +49,6 @@ def keep_only(location: str, steps: Sequence[int]) -> None:
         archive = Archive(directory.store)
         archive.delete([each for each in {*archive.published(), *archive.begun()} if each.step not in kept])
     else:
-        for part in directory.parts():
-            for other in directory.steps(part) - kept:
-                directory.drop(part, other)
+        for other in directory.begun_steps().union(*map(directory.steps, directory.parts())) - kept:
+            directory.drop_step(other)
         directory.drop_snapshots(min(steps) - 1 if steps else max(directory.snapshot_steps(), default=0))

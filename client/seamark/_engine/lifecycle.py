@@ -30,8 +30,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
 from seamark._engine.drill import prepare_drill
 from seamark._engine.duties import Duties, Duty
-from seamark._engine.intervals import Failures
-from seamark._engine.pacing import LONG_STEP
+from seamark._engine.pacing import LONG_STEP, Failures
 from seamark._engine.pending_state import PendingState
 from seamark._engine.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
 from seamark._engine.resume_check.check import ResumeChecker
@@ -121,6 +120,7 @@ class Lifecycle:
         self, run: TrainingRun, on_give_up: Callable[[str], None] | None = None, *, may_be_uneven: bool = False
     ) -> None:
         self.run, self._on_give_up, self._may_be_uneven = run, on_give_up, may_be_uneven
+        run.prefers_plain = on_give_up is None
         self.phase, self.wake_at = LoopPhase.SETUP, 0
         self.pending: PendingState | None = None
         self._watching = contextlib.ExitStack()

@@ -13,9 +13,10 @@ from collections.abc import Iterator
 from statistics import median_low
 from typing import NamedTuple
 
-from seamark._base.job_settings import MAX_INTERVAL, Overhead
+from seamark._base.job_settings import Overhead
 from seamark._base.shortening import size_in_words
-from seamark._engine.intervals import Failures, longest_interval
+from seamark._storage.host_plan import FULL, Costs, HostPlan, Wishes, plan_for
+from seamark._storage.host_plan import Failures as Failures
 
 CREDIT = 2.0
 """Every step gets a snapshot until snapshots have cost this many seconds, so a short test repeats only one step."""
@@ -26,8 +27,8 @@ VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
 """The maximum seconds and steps between votes, which bound how long it takes all ranks to learn of SIGTERM."""
 LONG_STEP = 2.0
 """A step that takes this many seconds, and five times the usual step time, probably includes an evaluation."""
-EXTRA_SHARE, MOST_EXTRAS = 0.02, 4
-"""Limits on snapshots taken ahead of the interval: their fraction of the time, and their number in a row."""
+MOST_EXTRAS = 4
+"""The most snapshots in a row that are taken ahead of the interval."""
 FOLLOWED_EPOCHS = 2
 """The number of initial epochs assumed to end with an evaluation and a checkpoint, until their period is known."""
 REPORT_AFTER = 15.0
@@ -73,7 +74,9 @@ class Pacing:
         share: the ``max_overhead`` argument of `seamark.track`.
 
     Attributes:
-        max_interval: the value of ``SEAMARK_MAX_INTERVAL``.
+        wishes, slots, outlives: as for `plan_for`.
+        write_seconds: how long the latest checkpoint has taken.
+        told: the kinds of warnings about the plan that the user has got.
         is_asked: whether a snapshot should come soon, ahead of its interval.
         is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
@@ -83,7 +86,9 @@ class Pacing:
     """
 
     def __init__(self, share: Overhead) -> None:
-        self.share, self.failures, self.max_interval = share, Failures(), MAX_INTERVAL.default
+        self.wishes, self.failures = Wishes(share), Failures()
+        self.slots, self.outlives, self.write_seconds = FULL, True, 0.0
+        self.told: set[object] = set()
         self.is_asked = self.is_in_last_epoch = self.is_reported = self.has_probed = self.is_provisional = False
         self.mean_cost = self._since_snapshot = self._trained = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
@@ -92,6 +97,11 @@ class Pacing:
         self._long_steps, self._checkpoints = Recurrence(), Recurrence()
         self._epochs = self._batches_left = self._votes_without_snapshot = 0
         self._end_of_epoch: tuple[int, ...] = ()
+
+    @property
+    def share(self) -> Overhead:
+        """The user's ``max_overhead``."""
+        return self.wishes.overhead
 
     @property
     def own_cost(self) -> float:
@@ -111,15 +121,27 @@ class Pacing:
     @property
     def longest(self) -> float:
         """The current limit of the intervals of snapshots, copies and checkpoints, in seconds."""
-        return longest_interval(self._trained, self.max_interval)
+        return self.wishes.longest(self._trained)
+
+    @property
+    def costs(self) -> Costs:
+        """What the run has measured so far."""
+        return Costs(self.cost, self.write_seconds, self._trained, self.step_seconds)
+
+    @property
+    def host_plan(self) -> HostPlan:
+        """The intervals for the present room and costs."""
+        return plan_for(self.slots, self.costs, self.failures, self.wishes, outlives=self.outlives)
 
     @property
     def interval(self) -> float:
         """The seconds between two snapshots, once the credit is used up."""
-        if self.share == "auto":
-            # A little before a save is due, so that one snapshot serves both.
-            return self.failures.between_snapshots(self.cost, 0.95 * self.longest)
-        return 0.0 if self.share is None else self.cost / self.share
+        return self.host_plan.snapshot_every
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the next snapshot has waited for longer than its interval."""
+        return self.cost > 0 and self._since_snapshot > 2 * self.interval
 
     @property
     def snapshot_share(self) -> float:
@@ -151,16 +173,17 @@ class Pacing:
         return self.share is not None and self._credit <= 0
 
     @property
-    def for_next_job(self) -> tuple[float, float]:
+    def for_next_job(self) -> tuple[float, ...]:
         """The value of ``Metadata.pacing``."""
-        return self.own_cost, self._credit
+        return self.own_cost, self._credit, self.write_seconds
 
-    def resume(self, saved: tuple[float, float] | None) -> None:
+    def resume(self, saved: tuple[float, ...] | None) -> None:
         """Notes that the run has restored a state, whose ``Metadata.pacing`` is ``saved``.
 
         A new job continues with that cost and credit, so it need not take a snapshot in every step again.
         """
         self._since_snapshot = 0.0
+        self.write_seconds = self.write_seconds or sum(saved[2:3] if saved else ())
         if saved and saved[0] and not self._costs:
             self._costs.extend([saved[0]] * 2)
             self._credit = saved[1]
@@ -187,7 +210,8 @@ class Pacing:
         self._stretches.append(stretch)
         self._since_snapshot += stretch.seconds
         self._trained += stretch.seconds
-        self._extras = min(MOST_EXTRAS, self._extras + EXTRA_SHARE * stretch.seconds / max(self.cost, 1e-6))
+        earned = self.host_plan.extra_share * stretch.seconds / max(self.cost, 1e-6)
+        self._extras = min(MOST_EXTRAS, self._extras + earned)
         self.failures = self.failures._replace(seconds=self.failures.seconds + stretch.seconds, is_stopped=False)
         if batches_left is not None:
             used, self._batches_left = self._batches_left - batches_left, batches_left

@@ -41,7 +41,7 @@ class PendingState:
     def __init__(
         self, found: Found, objects: TrackedState, run: TrainingRun, how_to_change: str, how_to_restart: str = ""
     ) -> None:
-        self._step, self._state, source, _ = found
+        self._step, self._state, source = found.step, found.state, found.source
         self.saved = metadata(self._state if isinstance(self._state, dict) else {})
         self._objects, self._has_weights = objects, False
         self._where = run.training.directory if source == "disk" else "the snapshot in host memory"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from seamark._engine.intervals import LONGEST_AT_FIRST
+from seamark._storage.host_plan import LONGEST_AT_FIRST
 
 LEAST_PATIENCE = 10.0
 """Minimum seconds before an unfinished write is reported. It is normally reported when the next one is due."""
@@ -23,9 +23,9 @@ class SinceSave(NamedTuple):
     Attributes:
         step: the steps that are done.
         saved_step: the step of the last checkpoint, or the step at which this attempt started.
-        seconds: since the last save began. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
+        seconds: since the last save ended. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
             and have no common clock.
-        interval: the seconds between saves that lose the least time (``intervals.py``).
+        interval: the seconds between saves that lose the least time (``host_plan.py``).
     """
 
     step: int
@@ -45,7 +45,7 @@ class SaveSchedule(Protocol):
 
 
 class EverySeconds(NamedTuple):
-    """Saves ``seconds`` after the previous checkpoint, or at the optimal interval if ``seconds`` is None."""
+    """Saves ``seconds`` after the end of the previous checkpoint, or at the optimal interval if ``seconds`` is None."""
 
     seconds: float | None
 

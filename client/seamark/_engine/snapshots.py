@@ -23,6 +23,7 @@ from seamark._engine.step_clock import StepClock, Stopwatch
 from seamark._state.loop_state import LoopState
 from seamark._state.trained import stable_entries, trained_tensors
 from seamark._storage.disk.disk_storage import DiskStorage
+from seamark._storage.host_plan import warning_of_time
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.packing import Packed
 from seamark._storage.memory.retention import Vote
@@ -35,6 +36,7 @@ from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import log_only, tell_user
 from seamark._worker.errors.hook_errors import contained, has_failed
 from seamark._worker.stops.preemption import has_sigterm
+from seamark.failures.cuda import is_out_of_memory
 
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""
@@ -96,7 +98,7 @@ class Snapshots:
         self.follower: weakref.ref[Follower] | None = None
         self.refusal = ""
         self.voting: Background[Vote] | None = None
-        self.has_replicas = self._asks = False
+        self.has_replicas = self._asks = self._is_owed = False
         self.holds: set[str] = set()
 
     @property
@@ -210,8 +212,11 @@ class Snapshots:
         if not own.loop_ends:
             self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
             self._clock.before_vote(step, state.batches_left() if state else None)
+            self._warn_of_plan()
             self._name_cost()
-        is_wanted = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
+        is_due = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
+        is_wanted = is_due and (not memory.is_full or self._guard.needs(step))
+        own = own._replace(waits=is_due and not is_wanted and self._pacing.is_overdue)
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
             self.last_step, self._watch, is_crowded = step, Stopwatch(), memory.slots.are_being_made
@@ -278,12 +283,18 @@ class Snapshots:
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
         """Adopts rank 0's plan. All ranks adjust it identically, based on the result of the vote."""
         memory, pacing, following = self.memory, self._pacing, step + (not vote.loop_ends)
+        if memory.room:
+            pacing.slots, pacing.outlives = memory.room.slots, memory.outlives
         next_vote, next_snapshot = self._plan if vote.loop_ends else (vote.next_vote, vote.next_snapshot)
         if not vote.loop_ends:
             pacing.mean_cost = vote.microseconds / 1e6 / self._ranks
-            if is_wanted and vote.hidden:
+            is_missed = is_wanted and memory.has_room and bool(vote.missing or vote.unequal)
+            # These causes pass, so the snapshot need not wait for another interval.
+            self._is_owed |= is_missed and bool(vote.unready or vote.dropped or vote.needs_plan or vote.needs_room)
+            if (is_wanted and vote.hidden) or (self._is_owed and not vote.unready):
                 next_vote = next_snapshot = following
-            elif vote.asks or (is_wanted and memory.has_room and (vote.missing or vote.unequal)):
+                self._is_owed = False
+            elif vote.asks or is_missed:
                 pacing.is_asked, next_vote = True, following
         if vote.leaves or self._is_wanted_for_disk(vote):
             next_vote = following
@@ -296,6 +307,19 @@ class Snapshots:
             left = math.ceil(max(self.next_save_at - time.monotonic(), 0)) if self.next_save_at < 1e12 else -1
             self._call.show_snapshots(memory.summary(cost, cost and pacing.snapshot_share)._replace(next_save=left))
 
+    def _warn_of_plan(self) -> None:
+        """Tells the user once of each lowered protection, and of a large blocked share of the time."""
+        pacing, room = self._pacing, self.memory.room
+        if room is None or self._rank:
+            return
+        warnings: dict[object, str] = {(room.slots, room.mirrors): room.warning}
+        if (kind := "snapshots" if room.slots else "checkpoints") not in pacing.told:
+            warnings[kind] = warning_of_time(room, pacing.costs, pacing.wishes, pacing.host_plan)
+        for key, warning in warnings.items():
+            if warning and key not in pacing.told:
+                pacing.told.add(key)
+                tell_user(warning)
+
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self.memory
         if (
@@ -306,35 +330,41 @@ class Snapshots:
         ):
             pacing.has_probed = True
             self._disk.measure_speed(memory.share)
-        if pacing.is_reported or not (
-            memory.outlives and memory.has_room and memory.state_bytes and pacing.is_measured
-        ):
+        room = memory.room
+        if pacing.is_reported or not (memory.outlives and room and room.slots and room.state and pacing.is_measured):
             return
         pacing.is_reported = True
         if self._rank == 0:
-            (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
-            log_only(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))
+            taken, saves = max(room.taken.values()), self._disk.kept + 1 if self._disk else 0
+            log_only(pacing.summary(state=room.state, memory=taken, saves=saves, has_replicas=self.has_replicas))
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Starts copying and checking the state. Returns the check and the checked tensors' indices in the copy."""
         memory, guard, trained, numbers = self.memory, self._guard, None, {}
         packed = None
-        if state and memory.has_room:
+        if state:
             with contained():
                 try:
                     stable, packed = stable_entries(state.state), Packed(state.for_snapshot())
                     trained = trained_tensors(state.state)
-                except torch.OutOfMemoryError:
+                except (MemoryError, RuntimeError) as error:
+                    if not is_out_of_memory(error):
+                        raise
+                    kind = "GPU memory" if isinstance(error, torch.OutOfMemoryError) else "memory"
                     tell_user(
-                        "a snapshot is skipped, because a state_dict() has run out of GPU memory. While that lasts, "
+                        f"a snapshot is skipped, because a state_dict() has run out of {kind}. While that lasts, "
                         "a failure repeats more steps, and no checkpoint is written"
                     )
+        # A bad state must not take the place of the only good one.
+        if packed is not None and trained is not None and memory.overwrites_only_snapshot and guard.is_bad(trained):
+            packed = None
         if packed is not None and trained is not None:
             numbers = packed.numbers_of(trained[0] | trained[1]) if guard.is_on else {}
             # The search for a bad step can't do without this very snapshot.
             is_needed = guard.needs(step)
-            waits = is_needed or self._pacing.share is None
-            memory.begin_copy(step, packed, frozenset() if is_needed else stable, list(numbers.values()), waits=waits)
+            each_step, stable = self._pacing.share is None, frozenset() if is_needed else stable
+            searched = list(numbers.values())
+            memory.begin_copy(step, packed, stable, searched, waits=is_needed or each_step, in_each_step=each_step)
             if memory.copy is None and memory.slots.are_being_made and guard.has_seen(trained):
                 return None, {}
         else:
@@ -382,5 +412,7 @@ class Snapshots:
             vote = vote._replace(missing=world_size())
         if (snapshot := memory.follow(step, vote)) and self._disk:
             self._disk.begin_snapshot(step, snapshot, memory.group)
+        elif memory.kept.writing and self._disk:
+            self._disk.note_writing()
         memory.free_unused()
         return vote

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import pickle
 from collections import deque
@@ -13,8 +14,8 @@ from typing import Any
 import torch
 
 from seamark._base.job_settings import MAX_INTERVAL, Overhead
-from seamark._engine.intervals import Failures
-from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
+from seamark._engine.pacing import LONG_STEP, Failures, Pacing, Stretch
+from seamark._storage.host_plan import Wishes
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, seconds_of_own_groups
 from seamark._worker.activity.steps import STEPS
@@ -62,7 +63,7 @@ class StepClock:
         watches: the stopwatches of snapshots whose duration has not been read yet.
     """
 
-    def __init__(self, share: Overhead, memory: HostMemory | None) -> None:
+    def __init__(self, share: Overhead, memory: HostMemory | None, save_every: float | None = math.inf) -> None:
         if not (share == "auto" if isinstance(share, str) else share is None or share > 0):
             raise ValueError(
                 f'max_overhead must be a fraction of the time (such as 0.02), "auto" or None, not {share!r}'
@@ -70,7 +71,7 @@ class StepClock:
         self._area = area = memory.area(f"pacing {own_rank()}") if memory else None
         header = area.read_header() if area else b""
         self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
-        self.pacing.share, self.pacing.max_interval = share, MAX_INTERVAL.read()
+        self.pacing.wishes = Wishes(share, save_every, MAX_INTERVAL.read())
         self.watches: deque[Stopwatch] = deque()
         self._in_snapshot = 0.0
         self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
@@ -106,9 +107,14 @@ class StepClock:
     @contextlib.contextmanager
     def blocked(self, watch: Stopwatch) -> Iterator[None]:
         """Times a part of a snapshot that runs between two steps."""
-        began = perf_counter()
-        with watch.running():
+        with self.paused(), watch.running():
             yield
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leaves the block's time out of the training time."""
+        began = perf_counter()
+        yield
         self._in_snapshot += perf_counter() - began
 
     def keep(self) -> None:

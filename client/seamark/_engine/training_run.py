@@ -29,6 +29,7 @@ from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
     KEPT_SAVES,
+    PLAIN_CHECKPOINTS,
     PLAIN_SAVE_AT_SIGTERM,
     PROBE_AT_SIGTERM,
     SAVE_TIMEOUT,
@@ -55,6 +56,7 @@ from seamark._storage.disk.rollback import read_parent
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import OutputSender, Storage
 from seamark._storage.last_save_outputs import order_outputs
+from seamark._storage.memory.budget import Concession, give_way_after_kill
 from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
@@ -66,6 +68,7 @@ from seamark._worker.calls.call import Call
 from seamark._worker.calls.running_calls import watched
 from seamark._worker.connection.notices import abort_job, report_save, report_training, tell_if_alone, tell_user
 from seamark._worker.errors.hook_errors import contained, has_failed
+from seamark._worker.host.launched import rank_memory
 from seamark._worker.stops.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 from seamark.checkpointing.marks import CheckpointError
@@ -114,6 +117,7 @@ class TrainingRun:
         exits: whether this process is ending, because it got SIGTERM and has saved.
         has_records: whether a step of this attempt had anything to record for the check of a resume.
         probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
+        prefers_plain: whether ``torch.load`` can read the checkpoints in a directory by default.
         may_go_back: whether ``--resume-step`` applies. If a script has several runs, only the last is rolled back.
         parent, step_of_files: as in ``LoopRecord``.
         is_of_parent: whether `restore` has found the parent's state.
@@ -131,7 +135,7 @@ class TrainingRun:
         self._has_announced = self._saves_soon = False
         self.probe: SigtermProbe | None = None
         self.has_records = False
-        self.may_go_back, self.is_of_parent = True, False
+        self.may_go_back, self.prefers_plain, self.is_of_parent = True, True, False
         self.parent: tuple[str, int] | None = None
         self.step_of_files: int | None = None
 
@@ -146,6 +150,7 @@ class TrainingRun:
         call = self.call
         # A new training frees the memory of those that have ended.
         write_postponed()
+        give_way_after_kill(rank_memory())
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
         self._saves_plainly = PLAIN_SAVE_AT_SIGTERM.read()
         self._directory = (
@@ -215,7 +220,9 @@ class TrainingRun:
             is_meant = not self.training.number or self.has_state()
             self._disk.wanted_step = int(os.environ[RESUME_STEP]) if is_meant else None
         self.guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
-        clock, STEPS.is_observed = StepClock(max_overhead, self.training.memory), True
+        save_every = self._schedule.seconds if self._disk and isinstance(self._schedule, EverySeconds) else math.inf
+        self._clock = clock = StepClock(max_overhead, self.training.memory, save_every)
+        STEPS.is_observed = True
         self._pacing = pacing = clock.pacing
         self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds, pacing.longest)
         own = weakref.proxy(self)
@@ -243,8 +250,11 @@ class TrainingRun:
         self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
         saved = metadata(found.state) if found and isinstance(found.state, dict) else Metadata()
         # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
-        is_last_save = found is not None and found.is_snapshot and found.source == "disk" and not with_files
+        is_last_save = found is not None and found.is_emergency and not with_files
         clock.count_restart(saved.get("failures", ()), "memory" if is_last_save else self.call.state_source)
+        if "concession" in saved and not self.is_of_parent:
+            with contextlib.suppress(OSError):
+                self._memory.budget.resume(Concession(*saved["concession"][: len(Concession._fields)]))
         if found:
             pacing.resume(None if self.is_of_parent else saved.get("pacing"))
             # A state from anywhere else has to become a snapshot again, and to reach another host.
@@ -271,6 +281,12 @@ class TrainingRun:
         """Creates the storage backends and returns them in read order: memory first, then disk."""
         memory, self.shards = self.training.memory, shards
         self._disk = disk = DiskStorage(self._directory, self.call, shards, memory) if self._directory else None
+        if disk:
+            is_plain = PLAIN_CHECKPOINTS.read()
+            if is_plain is None:
+                is_plain = self.prefers_plain and not disk.is_in_store
+            # On disks of their own, the loss of any host would take a share of each checkpoint with it.
+            disk.may_divide = self.training.is_shared and not is_plain
         self._memory = MemoryStorage(memory, self.call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
 
@@ -513,7 +529,7 @@ class TrainingRun:
         if (error := self._leave_to_last_save(state)) is None:
             if self._disk:
                 self._disk.let_last_save_pass()
-            error = self._save_now(state.for_snapshot)
+            error = self._save_now(state.for_snapshot, is_plain=self._saves_plainly)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
         if self._disk and not error:
@@ -574,6 +590,7 @@ class TrainingRun:
         note_debugger_quit(False)
         state.before_snapshot()
         state.failures, state.pacing = self._pacing.failures._replace(is_stopped=False), self._pacing.for_next_job
+        state.concession = tuple(given) if (given := self._memory.budget.concession) != Concession() else ()
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
         is_hidden |= _is_in_doubt()
         if vote.leaves and not on_all_ranks(not _is_in_doubt()):
@@ -586,12 +603,13 @@ class TrainingRun:
             self.stop(state, has_next_step=True)
             return
         is_due = vote.disk_is_due and not self.snapshots.holds
-        if is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
-            self.check(state)
-            if self._disk:
+        if is_due and self._disk and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
+            with self._clock.paused(), self._disk.timed():
+                self.check(state)
                 with self.call.saving():
                     self._disk.send_outputs(self.step)
-            self._save_now(state.for_snapshot)
+                self._save_now(state.for_snapshot)
+            self._memory.has_lost_all = False
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
         self.snapshots.take(self.step, None if is_hidden else state, self._unread)
         self.snapshots.let_optimizers_wait()
@@ -603,14 +621,15 @@ class TrainingRun:
         is_due = False
         if self._disk and self._schedule:
             self._disk.report_if_slower(patience(self._schedule))
-            interval = self._pacing.failures.between_saves(self._disk.last_seconds, self._pacing.longest)
-            if self._saves_soon and self.saved_step == self.first_step:
-                interval = 0.0
-            fixed = self._schedule.seconds if isinstance(self._schedule, EverySeconds) else math.inf
-            self.snapshots.next_save_at = self._disk.began + (interval if fixed is None else fixed)
-            # A snapshot that comes anyway is saved a little early, which spares another one.
-            interval *= 0.8 if self.snapshots.is_planned(self.step) else 1.0
-            is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began, interval)
+            if self._disk.last_seconds and not self._memory.kept.writing:
+                self._pacing.write_seconds = self._disk.last_seconds
+            plan = self._pacing.host_plan
+            is_soon = self._memory.has_lost_all or (self._saves_soon and self.saved_step == self.first_step)
+            is_early = self._memory.has_room and self.snapshots.is_planned(self.step)
+            interval = 0.0 if is_soon else plan.save_from if is_early else plan.save_every
+            seconds = 0.0 if self._memory.kept.writing and interval else time.monotonic() - self._disk.ended
+            self.snapshots.next_save_at = time.monotonic() - seconds + plan.save_every
+            is_due = own_rank() == 0 and self._save_is_due(self.step, seconds, interval)
         return Vote(disk_is_due=is_due, leaves=has_got_sigterm(), in_doubt=_is_in_doubt())
 
     def _last_vote(self) -> Vote:
@@ -624,12 +643,12 @@ class TrainingRun:
             self.saved_step = max(self.saved_step, writing.step)
         return vote
 
-    def _save_now(self, state: Callable[[], PackedState]) -> str:
+    def _save_now(self, state: Callable[[], PackedState], *, is_plain: bool = False) -> str:
         """Writes a checkpoint synchronously. Returns the error message, or an empty string if there was no error."""
         if self._disk is None:
             return ""
         with self.call.saving():
-            error, self.saved_step = self._disk.write(self.step, state()), self.step
+            error, self.saved_step = self._disk.write(self.step, state(), is_plain=is_plain), self.step
         if error and own_rank() == 0:
             tell_user(f"step {self.step} is not saved, so a later run would resume from an earlier step: {error}")
         return error

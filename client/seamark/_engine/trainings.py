@@ -19,7 +19,7 @@ from seamark._objects.locations import problem_with, store_at
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.object_directory import open_directory
-from seamark._storage.memory.index import own_host
+from seamark._storage.memory.sharing import own_host
 from seamark._storage.save_order import FINISHED, Finished, SaveNotes
 from seamark._torch.group import gather, own_rank
 from seamark._worker.connection.notices import report_found, some, tell_user
@@ -46,6 +46,7 @@ class Training(NamedTuple):
         first_step: the step at which this job started or resumed the run; None until known.
         has_ended: whether the loop has reached its last step.
         hosts: the hosts that were checked for shared access to the directory.
+        is_shared: whether all of them have it.
     """
 
     number: int
@@ -55,6 +56,7 @@ class Training(NamedTuple):
     first_step: int | None = None
     has_ended: bool = False
     hosts: tuple[str, ...] = ()
+    is_shared: bool = True
 
 
 class Known(NamedTuple):
@@ -223,6 +225,7 @@ class OpenTraining:
                 probe = stack.enter_context(directory.probe()) if own_rank() == 0 else None
             probe, looks = gather(probe)[0], self._hosts.index(own_host()) == own_rank()
             blind = [*filter(None, gather(own_host() if probe and looks and not directory.sees(probe) else ""))]
+        self._training = self._training._replace(is_shared=not blind)
         if blind and own_rank() == 0:
             tell_user(
                 f"the hosts don't share {self.directory}: what {hosts[0]} writes there is not seen on "
@@ -242,6 +245,11 @@ class OpenTraining:
     def job(self) -> str:
         """The unique label of this launch of the job, which all ranks share."""
         return self._known.job
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether all hosts see the same directory. It is known after `begin`."""
+        return self._training.is_shared
 
     @property
     def first_step(self) -> int | None:

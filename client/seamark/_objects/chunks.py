@@ -9,7 +9,7 @@ import contextlib
 import mmap
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import xxhash
@@ -35,6 +35,23 @@ class ChunkManifest(msgspec.Struct):
     chunk_size: int
     chunks: list[str]
     header: str
+
+
+class SharedBytes(Protocol):
+    """Memory that several processes fill together. Each range has one writer at a time.
+
+    Attributes:
+        writable, readable: two views of it. A write to the second one stays in this process.
+    """
+
+    writable: memoryview
+    readable: memoryview
+
+    def claim(self, start: int, size: int, *, waits: bool) -> bool:
+        """Returns whether this process has to fill a range. ``waits`` is whether to wait for another one's claim."""
+
+    def release(self, start: int, *, is_filled: bool) -> None:
+        """Ends the claim on the range at ``start``."""
 
 
 def upload(store: ObjectStore, folder: str, header: bytes, pieces: Iterable[Piece]) -> bytes:
@@ -78,6 +95,11 @@ class ChunkedFile:
             self._memory.madvise(MADV_WIPEONFORK)
             self._memory.madvise(mmap.MADV_HUGEPAGE)
         self.data = memoryview(self._memory)
+        self._shared: SharedBytes | None = None
+
+    def share(self, place: SharedBytes) -> None:
+        """Downloads to ``place`` from now on, and only the chunks that no other process has put there."""
+        self._shared, self.data, self._fetched = place, place.readable, set()
 
     def header(self) -> bytes:
         """Reads the header."""
@@ -85,29 +107,34 @@ class ChunkedFile:
 
     def fetch(self, offset: int, size: int) -> None:
         """Downloads and verifies the chunks that cover a byte range of ``data``."""
-        length, waiting = self._manifest.chunk_size, deque[tuple[int, Any]]()
+        self.fetch_all([(offset, size)], waits=False)
+        self.fetch_all([(offset, size)], waits=True)
 
-        def finish(number: int, wait: Callable[[], Any]) -> None:
+    def fetch_all(self, ranges: Iterable[tuple[int, int]], *, waits: bool) -> None:
+        """Fetches several ranges. Without ``waits``, it leaves out the chunks that another process is downloading."""
+        length, shared, waiting = self._manifest.chunk_size, self._shared, deque[tuple[int, Any]]()
+        spans = (range(offset // length, -(-min(offset + size, self.size) // length)) for offset, size in ranges)
+
+        def finish() -> None:
+            number, wait = waiting[0]
             self.on_progress(len(self._checked(f"{number:06d}", wait, self._manifest.chunks[number])))
-            self._fetched.add(number)
+            self._fetched.add(waiting.popleft()[0])
+            if shared:
+                shared.release(number * length, is_filled=True)
 
-        for number in range(offset // length, -(-min(offset + size, self.size) // length)):
-            if number not in self._fetched:
+        try:
+            # In ascending order, so that no two processes wait for each other.
+            for number in sorted(set().union(*spans) - self._fetched):
                 if len(waiting) >= IN_FLIGHT:
-                    finish(*waiting.popleft())
-                place = self.data[number * length : (number + 1) * length]
-                waiting.append((number, self._store.begin_get(f"{self._folder}/{number:06d}", place)))
-        while waiting:
-            finish(*waiting.popleft())
-
-    def fetch_ahead(self, offset: int, size: int) -> None:
-        """Downloads a byte range like `fetch`.
-
-        On a miss it also prefetches the next chunks, as small tensors follow.
-        """
-        length = self._manifest.chunk_size
-        if not self._fetched.issuperset(range(offset // length, -(-(offset + size) // length))):
-            self.fetch(offset, size + (IN_FLIGHT - 1) * length)
+                    finish()
+                place = (shared.writable if shared else self.data)[number * length : (number + 1) * length]
+                if not shared or shared.claim(number * length, len(place), waits=waits):
+                    waiting.append((number, self._store.begin_get(f"{self._folder}/{number:06d}", place)))
+            while waiting:
+                finish()
+        finally:
+            while shared and waiting:
+                shared.release(waiting.popleft()[0] * length, is_filled=False)
 
     def release(self, until: int) -> None:
         """Frees the chunks that end before this offset."""

@@ -15,7 +15,7 @@ from seamark._objects.store import ObjectStore, StoreError
 
 SCHEMES = ("s3", "gs", "az")
 OF_OBJECTS = re.compile(r"owner-\d{6}|record-\w+-\d+\.jsonl")
-OF_FILES = re.compile(r"step_\d+\.done|shard-[-\d]+|snapshot_\d+_\w{16}|rank-\d+\.json|record-\w+\.jsonl")
+OF_FILES = re.compile(r"step_\d+\.done|shard-[-\d]+|(step|snapshot)_\d+_\w{16}|rank-\d+\.json|record-\w+\.jsonl")
 """Names by which the two formats of a directory are recognized."""
 
 

@@ -18,7 +18,7 @@ class Upload(NamedTuple):
     """One file of a checkpoint. Its manifest is ``NAME.json``, and its chunks are in ``chunks/NAME``.
 
     Attributes:
-        kind: "step" for a part of a checkpoint, or "snapshot" for a rank's share of an emergency checkpoint.
+        kind: "step" for a regular checkpoint, or "snapshot" for an emergency checkpoint.
         attempt: is equal in the files that belong together.
         part, parts: which file it is, and how many the save has.
         owner: the number of the job that has written it.
@@ -38,6 +38,11 @@ class Upload(NamedTuple):
         """Parses an upload's name. Returns None if it is not in Seamark's format."""
         found = NAME.fullmatch(name)
         return found and cls(found[1], int(found[2]), found[3], found[4], int(found[5]), int(found[6]), found[7])
+
+    @property
+    def is_of_rank(self) -> bool:
+        """Whether it has one rank's bytes of a snapshot, rather than a model shard as a packed state."""
+        return self.part.startswith("rank-")
 
     def __str__(self) -> str:
         return f"{self.kind}_{self.step:08d}.{self.attempt}.{self.part}.of-{self.parts}.job-{self.owner}.{self.id}"

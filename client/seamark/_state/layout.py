@@ -6,17 +6,23 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from seamark._base.exceptions import RestartAbort
-from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Shard
+from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Content, Shard
 
 SMALL = 1 << 20
-"""The maximum size in bytes of a rank-local object that a checkpoint shard stores once for each of its ranks."""
+"""The most bytes by which an object may differ between ranks, for a checkpoint shard to store it for each of them."""
 
 
 class Fingerprint(NamedTuple):
-    """The size in bytes and the checksum of an object."""
+    """The size in bytes and the checksum of an object, and those of its tensors if they are compared one by one."""
 
     size: int
     checksum: int
+    contents: tuple[Content, ...] = ()
+
+    def bytes_beyond(self, other: Fingerprint | None) -> int:
+        """Returns the object's size without the tensors that ``other`` has at the same index."""
+        pairs = zip(self.contents, other.contents if other else (), strict=False)
+        return self.size - sum(own.size for own, theirs in pairs if own == theirs)
 
 
 class Layout(NamedTuple):
@@ -24,7 +30,7 @@ class Layout(NamedTuple):
 
     Attributes:
         parts: the shard of each rank. Ranks with the same shard have equal objects, except for those in ``by_rank``.
-        by_rank: the small objects that differ between ranks.
+        by_rank: the objects that differ little between ranks.
         differing: the large objects that differ in a way that no device mesh describes, as pipeline stages do.
     """
 
@@ -40,12 +46,13 @@ def layout_of(shards: Sequence[Shard], objects: Sequence[Mapping[str, Fingerprin
     by_rank, differing = set(), []
     for name in names:
         prints = [of_rank.get(name) for of_rank in objects]
-        if name.endswith((OFFSETS, OPTIMIZED, KEYS["gradients"])) or {name + OFFSETS, name + OPTIMIZED} & set(names):
+        if is_trained(name, names):
             if any(own != prints[first[shard]] for own, shard in zip(prints, shards, strict=True)):
                 differing.append(name)
         elif len(set(prints)) > 1:
             # Seamark's own entries, such as the position in the data, begin with a space.
-            if name.startswith(" ") or all(own is None or own.size <= SMALL for own in prints):
+            others = ((own, first[shard]) for own, shard in zip(prints, shards, strict=True) if own)
+            if name.startswith(" ") or all(own.bytes_beyond(prints[rank]) <= SMALL for own, rank in others):
                 by_rank.add(name)
             else:
                 differing.append(name)
@@ -54,6 +61,12 @@ def layout_of(shards: Sequence[Shard], objects: Sequence[Mapping[str, Fingerprin
     if len(numbers) == len(first):
         return Layout(list(shards), by_rank, differing)
     return Layout([(*shard, numbers[kind]) for shard, kind in zip(shards, kinds, strict=True)], by_rank, differing)
+
+
+def is_trained(name: str, names: Collection[str]) -> bool:
+    """Returns whether an object among ``names`` belongs to the weights, their gradients or an optimizer."""
+    is_described = name + OFFSETS in names or name + OPTIMIZED in names
+    return is_described or name.endswith((OFFSETS, OPTIMIZED, KEYS["gradients"]))
 
 
 def check_divisible(differing: Collection[str], before: int, now: int) -> None:

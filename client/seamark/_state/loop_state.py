@@ -15,7 +15,9 @@ class LoopState(ABC):
     state: TrainingState
     failures: tuple[Any, ...] = ()
     """The current value of ``Metadata.failures``, updated by the engine."""
-    pacing = (0.0, 0.0)
+    concession: tuple[Any, ...] = ()
+    """The current value of ``Metadata.concession``, updated by the engine."""
+    pacing: tuple[float, ...] = (0.0, 0.0)
     """The current value of ``Metadata.pacing``, updated by the engine."""
     is_in_last_epoch = False
     """Set by a loop that can't save its final state, so that its last step gets a snapshot."""

@@ -167,8 +167,10 @@ class Metadata(TypedDict, total=False):
     """The sketches of the same tensors (``last_bits.py``)."""
     failures: tuple[Any, ...]
     """The fields of ``Failures``, by which a later job chooses its intervals."""
-    pacing: tuple[float, float]
-    """The cost of a snapshot and the remaining credit in seconds, with which a later job begins (``pacing.py``)."""
+    pacing: tuple[float, ...]
+    """The seconds of a snapshot, of the remaining credit and of a write, for a later job (``pacing.py``)."""
+    concession: tuple[Any, ...]
+    """The fields of a ``Concession``, if this rank's host has given memory back to the script."""
     trace: str
     """The id of the run in the traces by which a resume is checked (``_storage/traces.py``)."""
     longest_pause: float

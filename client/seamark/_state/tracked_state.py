@@ -179,6 +179,8 @@ class TrackedState(LoopState):
             packed |= entries(setup=self.setup.described)
         if self.recorded_loss:
             packed |= entries(recorded_loss=self.recorded_loss)
+        if self.concession:
+            packed |= entries(concession=self.concession)
         if self.has_drill:
             packed |= entries(has_drill=True)
         return self.unchanged.left_out_of(packed) | self._position()

@@ -26,19 +26,24 @@ class TransferError(RuntimeError):
     """Raised when the checksum of a received state differs from the sender's."""
 
 
-def exchange(routes: Iterable[tuple[int, int]], state_for: Callable[[int], object]) -> dict[int, Any]:
+def exchange(
+    routes: Iterable[tuple[int, int]],
+    state_for: Callable[[int], object],
+    places_for: Callable[[int], Mapping[str, Mapping[str, torch.Tensor]]] = lambda source: {},
+) -> dict[int, Any]:
     """Sends states between ranks, and returns the states that this rank received, keyed by source rank.
 
     Args:
         routes: (source, target) pairs of distinct ranks, processed in order. All ranks must pass the same routes.
         state_for: called on the source with the target; returns the packed state.
+        places_for: called on the target with the source; returns the ``parameters`` of a `Receiver`.
     """
     rank, received = own_rank(), {}
     for source, target in routes:
         if rank == source:
             send_state(state_for(target), target)
         elif rank == target:
-            received[source] = Receiver(source).state()
+            received[source] = Receiver(source, places_for(source)).state()
     return received
 
 

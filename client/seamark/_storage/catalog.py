@@ -23,7 +23,9 @@ from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.memory.index import state_of
 from seamark.checkpointing.marks import CheckpointError
 
-OF_A_SAVE = re.compile(r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|(step|snapshot)_\d+\..*\.json")
+OF_A_SAVE = re.compile(
+    r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|step_\d+_[0-9a-f]{16}|(step|snapshot)_\d+\..*\.json"
+)
 OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|\.parent|.*\.removed)|(loop|trainer|training|final)-\d+$")
 DEEPEST, MOST_FOLDERS = 2, 200
 """Limits on searching the user's own folders: the maximum depth, and the maximum number of subfolders of each."""
@@ -32,7 +34,8 @@ DEEPEST, MOST_FOLDERS = 2, 200
 class SavedStep(NamedTuple):
     """A checkpoint of the run in ``directory``, with its size in bytes and the Unix time at which it was saved.
 
-    ``loss`` is the latest one that a rank had recorded by then, in the step ``loss_step``.
+    ``loss`` is the latest one that a rank had recorded by then, in the step ``loss_step``. ``has_shares`` is whether
+    each rank has written a file, which ``torch.load`` can't read.
     """
 
     directory: str
@@ -44,6 +47,7 @@ class SavedStep(NamedTuple):
     is_pinned: bool
     loss_step: int | None = None
     loss: float | None = None
+    has_shares: bool = False
 
 
 def trainings_in(location: str, depth: int = 0) -> Iterator[str]:
@@ -69,20 +73,20 @@ def steps_in(location: str) -> Iterator[SavedStep]:
     """Yields the checkpoints of one run, oldest first."""
     directory = open_directory(location)
     files, pinned = list(directory.files()), directory.pinned()
-    for step, is_snapshot in sorted({file[:2] for file in files}):
-        own = [file for file in files if file[:2] == (step, is_snapshot)]
+    for step, is_snapshot, is_emergency in sorted({file[:3] for file in files}):
+        own = [file for file in files if file[:3] == (step, is_snapshot, is_emergency)]
         saved = _metadata_of_snapshot(directory, step) if is_snapshot else _metadata_of_checkpoint(directory, step)
         size, at = sum(file.size for file in own), max(file.at for file in own)
         yield SavedStep(
             location,
             step,
-            is_snapshot,
+            is_emergency,
             size,
             at,
             saved is not None,
-            step in pinned and (directory.has_manifests or not is_snapshot),
+            step in pinned and (directory.has_manifests or not is_emergency),
             *(saved or {}).get("recorded_loss", ()),
-        )
+        )._replace(has_shares=is_snapshot)
 
 
 def _metadata_of_checkpoint(directory: StateDirectory, step: int) -> Metadata | None:
@@ -92,7 +96,7 @@ def _metadata_of_checkpoint(directory: StateDirectory, step: int) -> Metadata | 
 
 
 def _metadata_of_snapshot(directory: StateDirectory, step: int) -> Metadata | None:
-    """Returns the recorded loss of an emergency checkpoint's first rank, or None if it is not complete."""
+    """Returns the recorded loss of the first rank's share, or None if it is not complete."""
     found = [file.description for file in snapshot_of_step(directory, step) if file.description]
     if not found:
         return None
@@ -110,9 +114,9 @@ class StepContents:
     def __init__(self, saved: SavedStep, on_progress: Callable[[int], object] = bool) -> None:
         self._saved, self._files = saved, list[ChunkedFile]()
         self._contents: dict[int, tuple[Content, torch.Tensor]] = {}
-        """For an emergency checkpoint, each tensor's checksum and bytes, keyed by its address."""
+        """For the ranks' shares, each tensor's checksum and bytes, keyed by its address."""
         directory = open_directory(saved.directory)
-        self.states = list((self._of_snapshot if saved.is_emergency else self._of_checkpoint)(directory))
+        self.states = list((self._of_snapshot if saved.has_shares else self._of_checkpoint)(directory))
         if not self.states:
             raise CheckpointError(f"step {saved.step} in {saved.directory} is not complete")
         for file in self._files:

@@ -26,12 +26,14 @@ class Found(NamedTuple):
     source: str
     snapshot_ranks: int = 0
     """The world size at which the snapshot was taken; 0 if the state is not a snapshot."""
+    is_emergency: bool = False
+    """Whether it comes from an emergency checkpoint."""
 
     @property
     def is_snapshot(self) -> bool:
         """Whether the state is in snapshot format.
 
-        A regular checkpoint has different entries, because it covers all ranks. A checkpoint directory may hold either.
+        A plain checkpoint has different entries, because it covers all ranks. A checkpoint directory may hold either.
         """
         return self.snapshot_ranks > 0
 

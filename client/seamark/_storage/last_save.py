@@ -28,12 +28,12 @@ from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
 from seamark._storage.disk.snapshot_places import InFolder, InStore
 from seamark._storage.last_save_outputs import send_outputs
-from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
+from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
 from seamark._storage.traces import COPY, OWN, traces_in, write_traces
 from seamark._worker.connection.notices import print_line, report_last_save, report_save
-from seamark._worker.host.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
+from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory, host_memory
 
 PATIENCE = 5.0
 """Seconds without write progress from other hosts after which this host stops waiting for them."""
@@ -70,6 +70,19 @@ class LastSave:
                 report_save(self._reported, self._step, self.error)
             return False
         return True
+
+    def run_alone(self) -> None:
+        """Writes the newest good snapshot of which this host has all ranks' parts, if there is one."""
+        slots = self._slots().values()
+        for version in sorted((each for each in self._order.good if each.step > self._order.on_disk), reverse=True):
+            if is_complete(own := [found for found in slots if found.version == version]):
+                try:
+                    self._place.check_owner()
+                    self._write(version, is_whole=any(found.share is None for found in own))
+                    self._is_saved(version, waits=False)
+                except OSError as error:
+                    report_save(self._reported, version.step, f"can't write to {self._directory}: {error}")
+                return
 
     @property
     def saved_step(self) -> int:
@@ -120,7 +133,7 @@ class LastSave:
                 return
 
     def _slots(self) -> dict[Area, Description]:
-        areas = self._memory.areas(PREFIX).values()
+        areas = self._memory.areas(SNAPSHOT).values()
         return {area: description for area in areas if (description := decode(area.read_header()))}
 
     def _write(self, version: Version, *, is_whole: bool) -> None:
@@ -180,6 +193,13 @@ def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False
     return has_no_error
 
 
+def save_alone(memory: HostMemory) -> None:
+    """Saves the runs of which this host has a complete snapshot, before it gives that memory back to the script."""
+    for training in memory.groups_with(SAVE_ORDER):
+        if order := SaveOrder.read(training):
+            LastSave(training, order).run_alone()
+
+
 def stop_waiting_at(began: float, finished_at: float, *, are_stopping: bool) -> float:
     """Returns the time at which the writer saves an older snapshot, because the ranks' final one is late.
 
@@ -216,6 +236,9 @@ def main() -> int:
             file=sys.stderr,
         )
         return 2
+    if "--alone" in sys.argv:
+        save_alone(memory)
+        return 0
     for latest in memory.groups_with(SAVE_ORDER)[-1:]:
         if "--waiting" in sys.argv:
             # The job waits for a lost host, so its ranks take no further snapshot.

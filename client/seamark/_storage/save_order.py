@@ -13,9 +13,8 @@ import msgspec
 
 from seamark._base.urls import is_url
 from seamark._objects.credentials import access_to
-from seamark._storage.memory.description import PREFIX
 from seamark._storage.memory.retention import Version
-from seamark._worker.host.host_memory import SAVE_ORDER, Area, HostMemory
+from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory
 
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
 """Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""
@@ -103,7 +102,7 @@ class SaveNotes:
 
     def wait_for_writer(self) -> None:
         """Blocks while the emergency checkpoint writer is saving one of this host's snapshots."""
-        for area in self._memory.areas(PREFIX).values() if self._memory else ():
+        for area in self._memory.areas(SNAPSHOT).values() if self._memory else ():
             if area.is_held():
                 with area.held():
                     pass

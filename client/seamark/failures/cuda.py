@@ -36,6 +36,12 @@ def loses_context(error: BaseException) -> bool:
     return any(_names(text, CONTEXT_LOST + HARDWARE_FAILED) for text in texts)
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Returns whether an allocation has failed. For host memory and pinned memory, torch has no type of its own."""
+    has_type = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
+    return has_type or re.search("out of memory|allocate memory", str(error)) is not None
+
+
 def says_context_lost(text: str) -> bool:
     """Returns whether ``text`` contains a sticky CUDA error that a script or its data may have caused."""
     return _names(text, CONTEXT_LOST)

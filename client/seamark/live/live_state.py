@@ -207,7 +207,7 @@ class LiveState(CommittedState):
             self._load_found(found)
         else:
             self.give_own_parts(compare_names(self.state, self.parts))
-        step, state, source, ranks = found or Found(0, {}, "new")
+        step, state, source, ranks, _ = found or Found(0, {}, "new")
         self.state.undo_forward()
         self.own.start_from(step, metadata(state).get("of_each_rank"))
         if ranks not in (0, len(self.parts)) and self.own.copied and self._rank == 0:

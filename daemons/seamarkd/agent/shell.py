@@ -14,6 +14,7 @@ from typing import Any
 import zmq
 
 from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
+from seamark._base.oom_kills import OomKills, own_counter
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import JobSpec, NodeGpus, NodesProbed, SharedState
 from seamarkd.agent.actions.answer_logs import LogAnswers
@@ -35,7 +36,6 @@ from seamarkd.agent.host.availability import Availability
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.log_limits import LogLimits, LogWatch
 from seamarkd.agent.host.log_spool import LogSpools
-from seamarkd.agent.host.oom import OomKills, own_counter
 from seamarkd.agent.host.state_directory import JobRecords, remove_snapshots_of_killed_runs
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import (

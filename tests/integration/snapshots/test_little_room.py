@@ -27,7 +27,7 @@ def test_a_step_goes_only_when_the_next_has_all_its_parts_and_pinned_or_foreign_
             for part in PARTS:
                 assert step == 1 or all(step - 1 in directory.steps(each) for each in PARTS)
                 write = partial(directory.write, part, step, state, None, step - 1 or None)
-                write_within_room(directory, part, step, state, step - 1 or None, write)
+                write_within_room(directory, step, len(PARTS) << 20, step - 1 or None, write)
         assert [directory.steps(part) for part in PARTS] == [{1, 5}] * 2
         assert foreign.read_text() == "the user's"
     SHORT_OF_ROOM.clear()

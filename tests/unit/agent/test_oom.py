@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from seamarkd.agent.host.oom import OomKills, own_counter
+from seamark._base.oom_kills import OomKills, own_counter
 
 
 def test_the_oom_counter_of_cgroup_v2_counts_each_new_kill_once(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from seamark._base.oom_kills import OomKills
 from seamark.protocol.messages import PrepareJob, StopWorkers, WorkersStopped
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -18,7 +19,6 @@ from seamarkd.agent.actions.orphans import open_process
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, RunningJobs, Tasks
 from seamarkd.agent.actions.stop import Stopper
 from seamarkd.agent.host.log_limits import LogWatch
-from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.core import Agent

@@ -30,7 +30,7 @@ from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import SAME_RUN
-from seamark._engine.intervals import Failures
+from seamark._engine.pacing import Failures
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries

@@ -221,8 +221,12 @@ def saved_steps(path: str) -> set[int]:
     if store := store_at(path):
         return {save[0].step for save in saves.grouped(Archive(store).published()) if saves.has_all_parts(save)}
     markers = (file.stem for pattern in ("step_*.done", "shard-*/step_*.done") for file in Path(path).glob(pattern))
-    snapshots = (file.parent.name for file in Path(path).glob("snapshot_*/rank-*") if file.suffix != ".tmp")
+    snapshots = (file.parent.name for file in Path(path).glob("s*_*_*/rank-*") if _is_share(file))
     return {int(step) for name in (*markers, *snapshots) if (step := name.split("_")[1]).isdecimal()}
+
+
+def _is_share(file: Path) -> bool:
+    return file.suffix != ".tmp" and file.parent.name.startswith(("step_", "snapshot_"))
 
 
 def saved_at(path: str) -> float:
@@ -236,7 +240,7 @@ def saved_at(path: str) -> float:
     with contextlib.suppress(OSError):
         # A failed save may leave a marker without its checkpoint, or a folder without a finished file.
         markers = [file for file in Path(path).rglob("step_*.done") if file.with_suffix(".pt").exists()]
-        snapshots = [file for file in Path(path).rglob("snapshot_*/rank-*") if file.suffix != ".tmp"]
+        snapshots = [file for file in Path(path).rglob("s*_*_*/rank-*") if _is_share(file)]
         return max((file.stat().st_mtime for file in (*markers, *snapshots)), default=0.0)
     return 0.0
 

@@ -228,6 +228,10 @@ class StepGuard:
         """
         return all(kind.keys() <= self._seen for kind in trained)
 
+    def is_bad(self, trained: Trained) -> bool:
+        """Scans this rank's tensors for a new NaN or inf, apart from any check. This synchronizes with the GPU."""
+        return self.is_on and bool(self._not_finite(StateCheck(0, trained, (), ())))
+
     def knows_of_bad(self, check: StateCheck) -> bool:
         """Returns whether ``check`` has already found a new NaN or inf, without synchronizing with the GPU."""
         return bool((check.state.found & self._seen) - self._exempt)

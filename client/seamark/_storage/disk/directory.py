@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import mmap
 import os
 import secrets
 import shutil
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from seamark._objects.chunks import Piece
 from seamark._objects.mount import Mount
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk import snapshot_files
+from seamark._storage.disk.snapshot_files import EMERGENCY, KINDS, REGULAR
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
+from seamark._storage.memory.description import Description
+from seamark._storage.memory.retention import Version
 from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
+from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import examine, load
-from seamark.checkpointing.saving import SaveGuard, remove, remove_older, save_behind
+from seamark.checkpointing.saving import SaveGuard, note_saved, remove, remove_older, save_behind
 
 KEPT = 3
 """The minimum number of steps kept per part while it is unknown which are complete.
@@ -49,7 +55,7 @@ def steps_to_keep(wanted: int, earlier: Collection[int], complete: int | None, *
 
 
 class SavedSnapshot:
-    """One rank's emergency checkpoint file, in the format of ``snapshot_files``."""
+    """One rank's file of a checkpoint, in the format of ``snapshot_files``."""
 
     def __init__(self, path: Path) -> None:
         self._path, self.description = path, None
@@ -105,7 +111,18 @@ class Directory(StateDirectory):
         return steps(names, ".pt") & steps(names, ".done")
 
     def snapshot_steps(self) -> set[int]:
-        return set(snapshot_files.folders_in(self.path).values())
+        return self.begun_steps().union(snapshot_files.folders_in(self.path, [EMERGENCY]).values())
+
+    def begun_steps(self) -> set[int]:
+        regular = snapshot_files.folders_in(self.path, [REGULAR]).items()
+        return {step for folder, step in regular if snapshot_files.files_in(folder)}
+
+    def divided_steps(self) -> set[int]:
+        found = set()
+        for folder, step in snapshot_files.folders_in(self.path, [REGULAR]).items():
+            with contextlib.suppress(OSError):
+                found |= {step} if snapshot_files.has_all_shares(folder) else set()
+        return found
 
     def snapshots(self, step: int) -> list[SavedSnapshot]:
         folders = (folder for folder, saved in snapshot_files.folders_in(self.path).items() if saved == step)
@@ -113,6 +130,19 @@ class Directory(StateDirectory):
 
     def drop_snapshots(self, step: int) -> None:
         snapshot_files.remove_until(self.path, step)
+
+    def drop_step(self, step: int) -> None:
+        snapshot_files.remove_until(self.path, step, after=step - 1, kinds=KINDS)
+        for part in self.parts():
+            with contextlib.suppress(OSError):
+                self.drop(part, step)
+
+    def drop_unfinished(self, but: Version) -> None:
+        own = snapshot_files.folder_of(self.path, but, REGULAR)
+        for folder in snapshot_files.folders_in(self.path, [REGULAR]):
+            with contextlib.suppress(OSError):
+                if not (folder == own or folder.is_symlink() or snapshot_files.has_all_shares(folder)):
+                    snapshot_files.remove_folder(folder)
 
     @contextlib.contextmanager
     def probe(self) -> Iterator[Path]:
@@ -184,11 +214,23 @@ class Directory(StateDirectory):
         keep = steps_to_keep(self.kept, earlier, complete, is_divided=bool(part))
         save_behind(guard, self.of(part), step, state, keep, self.streaming, pinned)
 
+    def write_share(self, description: Description, pieces: Iterable[Piece], guard: SaveGuard | None) -> None:
+        folder = snapshot_files.folder_of(self.path, description.version, REGULAR)
+        try:
+            check = functools.partial(guard.check, f"{folder} is not saved") if guard else bool
+            snapshot_files.write(folder, description, pieces, self.streaming, check)
+        except OSError as error:
+            raise CheckpointError(
+                f"{folder} could not be written: {error}. Earlier checkpoints are untouched; free space or correct "
+                "the permissions of the directory"
+            ) from error
+        note_saved(description.version.step)
+
     def drop(self, part: Shard, step: int) -> None:
         remove(self.of(part), step)
 
     def drop_after(self, step: int) -> None:
-        snapshot_files.remove_until(self.path, math.inf, after=step)
+        snapshot_files.remove_until(self.path, math.inf, after=step, kinds=KINDS)
         for part in self.parts():
             for later in self.steps(part):
                 if later > step:
@@ -207,8 +249,9 @@ class Directory(StateDirectory):
         folders = snapshot_files.folders_in(self.path).items()
         paths += [(step, True, path) for folder, step in folders for path in snapshot_files.files_in(folder)]
         for step, is_snapshot, path in paths:
+            is_emergency = is_snapshot and path.parent.name.startswith(EMERGENCY)
             with contextlib.suppress(FileNotFoundError):
-                yield SavedFile(step, is_snapshot, path.stat().st_size, path.stat().st_mtime)
+                yield SavedFile(step, is_snapshot, is_emergency, path.stat().st_size, path.stat().st_mtime)
 
 
 def _mapped(path: Path) -> Any:

@@ -1,4 +1,4 @@
-"""The `Storage` backend for checkpoints. Ranks with equal states share a *part*, which the lowest of them writes.
+"""The `Storage` backend for checkpoints, which have one *part* for each model shard or for each rank (``shares``).
 
 After a rollback, the ranks recompute later steps, possibly with different results. Each part therefore records the
 attempt that computed its step, and a new attempt replaces the parts left by an earlier one.
@@ -12,26 +12,29 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from seamark._base import urls
+from seamark._base.free_memory import free_bytes
 from seamark._base.job_settings import KEEP_HOURS, SAVE_TIMEOUT
-from seamark._state.layout import Fingerprint, layout_of
+from seamark._state.layout import SMALL, Fingerprint, Layout, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
-from seamark._storage.disk import rollback
-from seamark._storage.disk.giving_way import write_within_room
+from seamark._storage.disk import rollback, shares
+from seamark._storage.disk.giving_way import rotate, write_within_room
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step, parts_of_step
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, OutputSender, Storage, Template
+from seamark._storage.memory import packing
+from seamark._storage.memory.description import fingerprints_of
 from seamark._storage.memory.index import SnapshotView
-from seamark._storage.memory.packing import Packed
+from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import PROMISED, SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
-from seamark._torch.group import gather, on_all_ranks, own_rank
+from seamark._torch.group import gather, on_all_ranks, own_rank, totals
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import report_found, report_save, tell_user
 from seamark._worker.host.host_memory import HostMemory
@@ -48,6 +51,27 @@ _postponed: dict[int, Callable[[], str]] = {}
 """The write that `DiskStorage.postpone` has prepared, by process id."""
 
 
+class _Source(NamedTuple):
+    """A state to save, which is in a snapshot or in the script's objects.
+
+    Attributes:
+        select: returns the objects with these names.
+        share: returns this rank's share of a divided checkpoint. It may be collective.
+    """
+
+    step: int
+    fingerprints: dict[str, Fingerprint]
+    select: Callable[[Collection[str]], PackedState]
+    guard: SaveGuard | None
+    share: Callable[[str], shares.RankShare]
+
+    @classmethod
+    def of(cls, step: int, snapshot: SnapshotView) -> _Source:
+        return cls(
+            step, snapshot.fingerprints(), snapshot.select, snapshot, lambda _: shares.share_of_snapshot(snapshot)
+        )
+
+
 class DiskStorage(Storage):
     """Reads and writes the checkpoints of one run.
 
@@ -58,8 +82,9 @@ class DiskStorage(Storage):
         memory: the run's host memory, if available.
 
     Attributes:
-        began: when the most recent save started. After a restart, only rank 0 knows this.
-        last_seconds: how long this rank's last write has taken.
+        began, ended: when the most recent save started, and when a rank was last known to be writing it. After a
+            restart, only rank 0 knows this.
+        may_divide: whether checkpoints may be divided, which ``torch.load`` can't read.
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` skipped an incomplete checkpoint.
         wanted_step: if set, `read` rolls back to this step.
@@ -88,7 +113,8 @@ class DiskStorage(Storage):
         """A part that the next write removes, because another part of its step has failed."""
         self._unreported: int | None = None
         """The step of the snapshot that this rank writes."""
-        self.kept, self.has_left_out, self.last_seconds = directory.kept, False, 0.0
+        self.kept, self.has_left_out, self.is_in_store = directory.kept, False, directory.has_manifests
+        self.may_divide = self._is_divided = False
         self.wanted_step: int | None = None
         self.has_gone_back = False
         self.outputs: OutputSender | None = None
@@ -97,8 +123,24 @@ class DiskStorage(Storage):
         """The id that all ranks have for the most recent checkpoint."""
         # The time is in the host's memory, so that a job with frequent faults saves too.
         self._clock = memory.area("last save") if memory and self._rank == 0 else None
-        self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
+        self.began = self.ended = float((self._clock and self._clock.read_header()) or time.monotonic())
         self._keep_time()
+
+    @property
+    def last_seconds(self) -> float:
+        """How long the most recent save has taken so far; 0 before the first."""
+        return max(0.0, self.ended - self.began)
+
+    def note_writing(self) -> None:
+        """Notes that a rank is still writing the most recent checkpoint."""
+        self.ended = time.monotonic()
+
+    @contextlib.contextmanager
+    def timed(self) -> Iterator[None]:
+        """Counts the whole block as the most recent save."""
+        began = time.monotonic()
+        yield
+        self.began, self.ended = began, time.monotonic()
 
     def read(self, template: Template) -> Found | None:
         """Loads this rank's state from the latest complete checkpoint, or from ``wanted_step``.
@@ -118,7 +160,7 @@ class DiskStorage(Storage):
         self.has_gone_back = found is not None
         found = found or reader.read_newest(template, is_new_job=not self._call.restarts)
         self.has_left_out = bool(reader.left_out)
-        self._complete = found.step if found and not found.is_snapshot else None
+        self._complete = found.step if found and not found.is_emergency else None
         self._notes.on_disk(found.step if found else 0)
         if self._rank == 0 and self._directory.snapshot_steps():
             # Only now are the other hosts' files known, and the checksums verified.
@@ -138,10 +180,10 @@ class DiskStorage(Storage):
         for step in sorted(set().union(*gather(saved)), reverse=True):
             if step in steps and (found := reader.read_newest(template, only=step)):
                 self.has_gone_back, self.wanted_step = True, None
-                self._complete = None if found.is_snapshot else step
+                self._complete = None if found.is_emergency else step
                 self._notes.on_disk(step)
                 return found
-            given_up += any(gather(parts_of_step(directory, step)))
+            given_up += any(gather(step in directory.divided_steps() or bool(parts_of_step(directory, step))))
             if given_up > 1 or any(gather(step in directory.pinned())):
                 break
         return None
@@ -154,27 +196,37 @@ class DiskStorage(Storage):
             rollback.record(self._directory, step)
         report_found(self._directory.path, step)
 
-    def write(self, step: int, state: PackedState) -> str:
-        """Writes a checkpoint synchronously. Returns an error message, or an empty string.
+    def write(self, step: int, state: PackedState, *, is_plain: bool = False) -> str:
+        """Writes a checkpoint synchronously, undivided if ``is_plain``. Returns an error message, or an empty string.
 
         Raises an InvalidStateError if NCCL has failed on any rank, since that rank may have sent corrupt values.
         """
         self._writer.result()
         # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
-        fingerprints = Packed(state).fingerprints()
+        contents = (packed := packing.Packed(state)).contents()
         if any(gather(nccl.has_failed())):
             raise fence.InvalidStateError(
                 f"step {step} is not saved: an NCCL collective has failed or timed out, which leaves wrong values in "
                 "tensors. A restart continues from an earlier state"
             )
-        if part := self._own_part(fingerprints, lambda names: {name: state[name] for name in names}, None):
-            self._write(step, part, fence.current)
-        return self._agree_on_error(step, self._last[1] if part else "")
+
+        def share(attempt: str) -> shares.RankShare:
+            version = Version(step, attempt, len(self._shards))
+            return shares.share_of_state(packed, contents, version, self._shards[self._rank])
+
+        fingerprints = fingerprints_of(packed.entries(contents, []))
+        source = _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
+        if write := self._prepare(source, None, may_divide=self.may_divide and not (is_plain and not self.is_in_store)):
+            write()
+        return self._agree_on_error(step, self._last[1] if write else "")
 
     def _agree_on_error(self, step: int, own: str) -> str:
         if not (error := next(filter(None, gather(own)), "")):
             self._notes.on_disk(step)
             self._directory.drop_snapshots(step)
+            if self._rank == 0:
+                with contextlib.suppress(OSError), writing():
+                    rotate(self._directory, step)
         return error
 
     def let_last_save_pass(self) -> None:
@@ -230,7 +282,7 @@ class DiskStorage(Storage):
 
     def postpone(self, step: int, snapshot: SnapshotView) -> None:
         """Prepares the final checkpoint, so that `write_postponed` can write it later without the other ranks."""
-        if part := self._own_part(snapshot.fingerprints(), snapshot.select, None):
+        if part := self._prepare(_Source.of(step, snapshot), None, may_divide=self.may_divide):
             # Until then the script may change its working directory, or remove its output.
             self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
             directory.add(())
@@ -239,7 +291,7 @@ class DiskStorage(Storage):
             self.send_outputs(step)
             if not part or not (self._directory.has_manifests or os.path.exists(self._directory.path)):
                 return ""
-            self._write(step, part, snapshot)
+            part()
             return self._last[1]
 
         if part or self.outputs:
@@ -263,7 +315,7 @@ class DiskStorage(Storage):
 
         No other write may be in progress. The ranks communicate in ``group``.
         """
-        part, outputs = self._own_part(snapshot.fingerprints(), snapshot.select, group), self.outputs
+        part, outputs = self._prepare(_Source.of(step, snapshot), group, may_divide=self.may_divide), self.outputs
         streaming = self._directory.streaming
 
         def write() -> None:
@@ -275,7 +327,7 @@ class DiskStorage(Storage):
                 outputs.meet(self._attempt, lambda: streaming.is_cancelled, waits=part is not None)
                 self._sends_outputs = False
             if part:
-                self._write(step, part, snapshot)
+                part()
 
         if part or (outputs and outputs.leads):
             self._unreported = step
@@ -284,13 +336,21 @@ class DiskStorage(Storage):
     def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
         """Starts a background checkpoint of a state whose parts are already known.
 
-        Each writing rank waits for its previous write and then copies the state.
+        Each writing rank waits for its previous write and then copies the state. Without memory for that, the write
+        blocks.
         """
         self._writer.result()
-        if self._divide(parts, None):
-            copy = copied(state())
-            self._writer.start(lambda: self._write(step, lambda: copy, None))
-            self._writer.hold_exit()
+        if not self._divide(parts, None):
+            return
+        live = state()
+        # Each of the host's ranks may make a copy now.
+        copies = min(len(set(parts)), int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        if copies * shares.bytes_in_file(live) > free_bytes() // 2:
+            self._write_part(step, lambda: live, fence.current)
+            return
+        copy = copied(live)
+        self._writer.start(lambda: self._write_part(step, lambda: copy, None))
+        self._writer.hold_exit()
 
     def cancel(self) -> None:
         """Cancels this rank's write after the current chunk, leaving no file behind."""
@@ -329,19 +389,39 @@ class DiskStorage(Storage):
 
     # --- the parts -----------------------------------------------------------------------------------------
 
-    def _own_part(
-        self, fingerprints: dict[str, Fingerprint], select: Callable[[Collection[str]], PackedState], group: Any
-    ) -> Callable[[], PackedState] | None:
-        """Compares the states of all ranks. Returns a function that builds the part this rank must write, or None."""
-        objects, attempts = zip(*gather((fingerprints, secrets.token_hex(8)), group), strict=True)
-        layout, self._attempt = layout_of(self._shards, objects), attempts[0]
-        small = gather(copied(select(layout.by_rank & fingerprints.keys())), group)
+    def _prepare(self, source: _Source, group: Any, *, may_divide: bool) -> Callable[[], None] | None:
+        """Chooses the format with all ranks. Returns a function that writes this rank's part, if it has one."""
+        size = sum(each.size for each in source.fingerprints.values())
+        has_large, attempt = totals([size >= packing.LARGE_STATE, 0 if self._rank else secrets.randbits(63)], group)
+        self._attempt = f"{attempt:016x}"
+        if not (may_divide and has_large):
+            objects = gather(source.fingerprints, group)
+            layout = layout_of(self._shards, objects)
+            if not may_divide or shares.repeated_bytes(layout, objects, shares_storage=not self.is_in_store) <= SMALL:
+                return self._prepare_part(source, layout, objects[layout.parts.index(layout.parts[self._rank])], group)
+        share = source.share(self._attempt)
+        (total,) = totals([share.description.size], group)
+        self._divide([(rank,) for rank in range(len(self._shards))], group, is_divided=True)
+        return lambda: self._write_share(share, total)
+
+    def _prepare_part(
+        self, source: _Source, layout: Layout, writers: dict[str, Fingerprint], group: Any
+    ) -> Callable[[], None] | None:
+        """Gathers the objects that differ by rank on the writer of each part, whose fingerprints are ``writers``."""
+        own, attempt = source.fingerprints, self._attempt
+        small = gather(shares.without_writers_tensors(source.select(layout.by_rank & own.keys()), own, writers), group)
         if not self._divide(layout.parts, group):
             return None
-        by_rank = {rank: small[rank] for rank, part in enumerate(layout.parts) if part == layout.parts[self._rank]}
-        return lambda: select(fingerprints) | entries(by_rank=by_rank, differing=layout.differing, attempt=attempts[0])
+        near = [rank for rank, part in enumerate(layout.parts) if part == layout.parts[self._rank]]
 
-    def _divide(self, parts: Sequence[Shard], group: Any) -> bool:
+        def state_of_part() -> PackedState:
+            state = source.select(own)
+            by_rank = {rank: shares.with_writers_tensors(small[rank], state, own) for rank in near}
+            return state | entries(by_rank=by_rank, differing=layout.differing, attempt=attempt)
+
+        return lambda: self._write_part(source.step, state_of_part, source.guard)
+
+    def _divide(self, parts: Sequence[Shard], group: Any, *, is_divided: bool = False) -> bool:
         """Sets the parts of the next checkpoint, and returns whether this rank writes one.
 
         The previous write must have finished.
@@ -354,17 +434,53 @@ class DiskStorage(Storage):
                 self._notes.on_disk(step)
             elif self._complete == step:
                 self._complete = None
-            if self._complete != step and len(results) > 1:
+            if self._complete != step and len(results) > 1 and not self._is_divided:
                 # The parts of a step that is not complete would push the complete steps out.
                 self._incomplete = self._parts[self._rank], step
-        self._parts, self.began = parts, time.monotonic()
+        self._parts, self._is_divided, self.began = parts, is_divided, time.monotonic()
+        self.ended = self.began
         return self._is_writer()
 
     def _is_writer(self) -> bool:
         return self._parts.index(self._parts[self._rank]) == self._rank
 
-    def _write(self, step: int, state_of_part: Callable[[], PackedState], guard: SaveGuard | None) -> None:
-        """Writes this rank's part, and reports the result."""
+    def _write_part(self, step: int, state_of_part: Callable[[], PackedState], guard: SaveGuard | None) -> None:
+        """Writes this rank's part of a plain checkpoint."""
+        parts = list(self._parts)
+
+        def write() -> str:
+            if self._complete is not None and self._rank == 0:
+                self._directory.drop_other_parts(parts, self._complete)
+            state = state_of_part() | entries(parts=parts)
+            self._replace(parts[self._rank], step, state, guard)
+            return metadata(state).get("attempt") or ""
+
+        self._write(step, write)
+
+    def _write_share(self, share: shares.RankShare, total: int) -> None:
+        """Writes this rank's share of a divided checkpoint of ``total`` bytes."""
+        directory, version = self._directory, share.description.version
+
+        def write() -> str:
+            if self._rank == 0:
+                directory.drop_unfinished(but=version)
+            write_within_room(
+                directory,
+                version.step,
+                total,
+                self._complete,
+                lambda: directory.write_share(share.description, share.pieces(), share.guard),
+            )
+            # Only the rank that finishes last sees all shares.
+            if not directory.has_manifests and version.step in directory.divided_steps():
+                with contextlib.suppress(OSError):
+                    rotate(directory, version.step)
+            return version.attempt
+
+        self._write(version.step, write)
+
+    def _write(self, step: int, write: Callable[[], str]) -> None:
+        """Tidies up after the last checkpoint, calls ``write``, which returns the attempt, and reports the result."""
         parts, attempt = list(self._parts), ""
         try:
             with writing():
@@ -374,17 +490,16 @@ class DiskStorage(Storage):
                     self._incomplete = None
                 if self._complete is not None:
                     self._directory.drop_snapshots(self._complete)
-                    if self._rank == 0:
-                        self._directory.drop_other_parts(parts, self._complete)
-                    if self._rank == 0 and (hours := KEEP_HOURS.read()):
+                if self._complete is not None and self._rank == 0:
+                    if hours := KEEP_HOURS.read():
                         self._directory.pin_if_due(self._complete, hours)
-                state = state_of_part() | entries(parts=parts)
-                attempt = metadata(state).get("attempt") or ""
-                self._replace(parts[self._rank], step, state, guard)
-            self._last, self.last_seconds = (step, ""), time.monotonic() - self.began
+                    with contextlib.suppress(OSError):
+                        rotate(self._directory, self._complete)
+                attempt = write()
+            self._last, self.ended = (step, ""), time.monotonic()
             self._keep_time()
         except Exception as error:  # a thread in the background has no caller that could report it
-            self._last = step, str(error) or repr(error)
+            self._last, self.ended = (step, str(error) or repr(error)), time.monotonic()
             if self._directory.streaming.is_cancelled:
                 return
         if not self.reports:
@@ -406,12 +521,14 @@ class DiskStorage(Storage):
                 return
             self._directory.drop(part, step)
         write = functools.partial(self._directory.write, part, step, state, guard, self._complete)
-        write_within_room(self._directory, part, step, state, self._complete, write)
+        # If each host has its own disk, a directory has only that host's parts.
+        parts = max(1, len(self._directory.parts()) - 1) if part and not self.is_in_store else 1
+        write_within_room(self._directory, step, parts * shares.bytes_in_file(state), self._complete, write)
 
     def _keep_time(self) -> None:
         if self._clock:
             with contextlib.suppress(OSError):
-                self._clock.write_header(b"%f" % self.began)
+                self._clock.write_header(b"%f" % self.ended)
 
 
 def wait_for_writes() -> bool:

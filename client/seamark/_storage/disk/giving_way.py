@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -10,11 +9,9 @@ from pathlib import Path
 from seamark._base import urls
 from seamark._base.disk_space import NO_ROOM, free_bytes
 from seamark._base.script_files import largest_checkpoint, sizes_on_disk_of
-from seamark._state.schema import PackedState, Shard
-from seamark._storage.disk.reader import newest_step
+from seamark._storage.disk.reader import newest_step, parts_of_step
 from seamark._storage.disk.room import DiskSpace, Removal, has_plenty, plan_checkpoint, removal_for_script
 from seamark._storage.disk.state_directory import StateDirectory
-from seamark._torch.tensors import tensors_by_path
 from seamark._worker.connection.notices import report_found, tell_user
 from seamark.checkpointing.marks import CheckpointError
 
@@ -23,18 +20,13 @@ SHORT_OF_ROOM: set[str] = set()
 
 
 def write_within_room(
-    directory: StateDirectory,
-    part: Shard,
-    step: int,
-    state: PackedState,
-    complete: int | None,
-    write: Callable[[], None],
+    directory: StateDirectory, step: int, size: int, complete: int | None, write: Callable[[], None]
 ) -> None:
     """Calls ``write``, and removes the checkpoints that don't fit beside the new one and the script's next save.
 
     Args:
         directory: the checkpoint directory.
-        part, step, state: what ``write`` saves.
+        step, size: the step that ``write`` saves, and the bytes that all ranks write for it to this disk.
         complete: the newest step that is known to have all its parts.
 
     Raises:
@@ -43,7 +35,7 @@ def write_within_room(
     if directory.has_manifests:
         write()
         return
-    kept = _prepare(directory, part, step, state, complete)
+    kept = _prepare(directory, step, size, complete)
     try:
         write()
     except CheckpointError as error:
@@ -56,6 +48,17 @@ def write_within_room(
     if kept < directory.kept and newest_step(directory) == step:
         older = sorted(_measure(directory, step).older)
         _remove(directory, Removal(older[: max(0, len(older) + 1 - kept)]), step)
+
+
+def rotate(directory: StateDirectory, step: int) -> None:
+    """Removes the checkpoints that the complete one of ``step`` supersedes, if the directory has any with shares."""
+    if directory.has_manifests or not (begun := directory.begun_steps()):
+        return
+    divided = directory.divided_steps()
+    older = sorted(each for each in begun.union(*map(directory.steps, directory.parts())) if each < step)
+    complete = [each for each in older if each in divided or parts_of_step(directory, each)]
+    for each in set(older).difference(complete[::-1][: directory.kept - 1], directory.pinned()):
+        directory.drop_step(each)
 
 
 def make_room_for_script(directory: StateDirectory, path: str, *, has_failed: bool) -> bool:
@@ -80,18 +83,17 @@ def make_room_for_script(directory: StateDirectory, path: str, *, has_failed: bo
     return bool(removal.older) or removal.newest
 
 
-def _prepare(directory: StateDirectory, part: Shard, step: int, state: PackedState, complete: int | None) -> int:
+def _prepare(directory: StateDirectory, step: int, size: int, complete: int | None) -> int:
     """Makes room for a checkpoint, and returns how many to keep with it."""
     place = str(directory.path)
     free, script = free_bytes(place), largest_checkpoint(place)
-    # If each host has its own disk, a directory has only that host's parts.
-    size = _bytes_of(state) * (max(1, len(directory.parts()) - 1) if part else 1)
     SHORT_OF_ROOM.discard(place)
     if has_plenty(free, size, script):
         return directory.kept
     SHORT_OF_ROOM.add(place)
     # Other ranks may have begun to write this step.
-    free += sum(sizes_on_disk_of(place, map(str, Path(place).glob(f"**/step_{step:08d}.pt*"))))
+    begun = (path for files in (".pt*", "_*/rank-*") for path in Path(place).glob(f"**/step_{step:08d}{files}"))
+    free += sum(sizes_on_disk_of(place, map(str, begun)))
     newest = _newest_before(directory, step, complete)
     plan = plan_checkpoint(_measure(directory, newest)._replace(free=free, script=script), size, directory.kept)
     _remove(directory, plan.removal, newest)
@@ -138,9 +140,7 @@ def _remove_all_older(directory: StateDirectory, newest: int | None) -> bool:
 def _remove(directory: StateDirectory, removal: Removal, newest: int | None) -> None:
     for step in [*removal.older, newest] if removal.newest and newest is not None else removal.older:
         directory.drop_snapshots(step)
-        for part in directory.parts():
-            with contextlib.suppress(OSError):
-                directory.drop(part, step)
+        directory.drop_step(step)
     if removal.newest:
         report_found(directory.path, newest_step(directory))
         tell_user(
@@ -151,9 +151,3 @@ def _remove(directory: StateDirectory, removal: Removal, newest: int | None) -> 
 
 def _tell_of_removal(directory: StateDirectory) -> None:
     tell_user(f"the disk of {urls.relative(str(directory.path))} is nearly full, so Seamark keeps fewer checkpoints")
-
-
-def _bytes_of(state: PackedState) -> int:
-    """Estimates the size of a state's file, in which tensors with the same memory are stored once."""
-    tensors = tensors_by_path(state).values()
-    return sum({(tensor.data_ptr(), tensor.nbytes): tensor.nbytes for tensor in tensors}.values())

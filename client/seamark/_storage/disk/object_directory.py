@@ -10,7 +10,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -25,6 +25,7 @@ from seamark._state.encoding import HealingError, memory_of, pack, unpack
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
+from seamark._storage.inbox import Inbox
 from seamark._storage.memory.description import Description, decode
 from seamark._torch.group import own_rank
 from seamark._worker.connection.notices import abort_job, print_line, tell_user
@@ -42,9 +43,10 @@ def open_directory(location: str, kept: int = KEPT) -> StateDirectory:
 
 
 class StoredSnapshotFile:
-    """A rank's file of an emergency checkpoint. Only the tensors that are read are downloaded."""
+    """A rank's file in snapshot format. Only the tensors that are read are downloaded."""
 
     def __init__(self, archive: Archive, upload: Upload) -> None:
+        self.name = str(upload)
         self.description: Description | None = None
         try:
             self.file = _with_progress(archive.open(upload), upload, archive.store)
@@ -53,13 +55,8 @@ class StoredSnapshotFile:
             tell_user(f"{error}, and is not used")
 
     def for_reading(self) -> memoryview:
-        """Returns the data of the snapshot file. Only the ranges requested with `fetch` are valid."""
+        """Returns the data of the snapshot file. Only the ranges that `file` has fetched are valid."""
         return self.file.data
-
-    def fetch(self, offset: int, size: int) -> None:
-        """Downloads a byte range of the file. Corruption is detected later, by the tensor's checksum."""
-        with contextlib.suppress(DamagedObject), writing():
-            self.file.fetch_ahead(offset, size)
 
 
 class ObjectDirectory(StateDirectory):
@@ -71,6 +68,7 @@ class ObjectDirectory(StateDirectory):
         super().__init__(store, kept)
         self.path, self._archive, streaming = store.location, Archive(store), self.streaming
         self._listed: dict[Upload, float] | None = None
+        self._shared: dict[Upload, ChunkedFile] = {}
         store.is_cancelled = lambda: streaming.is_cancelled
 
     def lock(self, job: str, *, is_checked: bool, is_new: bool = False) -> None:
@@ -111,10 +109,15 @@ class ObjectDirectory(StateDirectory):
         return {step for found, step in self._complete() if found == part}
 
     def snapshot_steps(self) -> set[int]:
-        return {each.step for each in self._published() if each.kind == "snapshot"}
+        return {each.step for each in self._published() if each.kind == "snapshot"} | self.divided_steps()
+
+    def divided_steps(self) -> set[int]:
+        complete = filter(saves.has_all_parts, saves.grouped(self._published()))
+        return {save[0].step for save in complete if save[0].kind == "step" and save[0].is_of_rank}
 
     def snapshots(self, step: int) -> list[StoredSnapshotFile]:
-        return [StoredSnapshotFile(self._archive, each) for each in self._published() if each[:2] == ("snapshot", step)]
+        files = (each for each in self._published() if each.step == step and each.is_of_rank)
+        return [StoredSnapshotFile(self._archive, each) for each in files]
 
     def complete_steps(self) -> set[int]:
         return {save[0].step for save in saves.grouped(self._published()) if saves.has_all_parts(save)}
@@ -124,7 +127,7 @@ class ObjectDirectory(StateDirectory):
             size = 0
             with contextlib.suppress(DamagedObject):
                 size = self._archive.open(each).size
-            yield SavedFile(each.step, each.kind == "snapshot", size, at)
+            yield SavedFile(each.step, each.is_of_rank, each.kind == "snapshot", size, at)
 
     def seconds_for(self, size: int) -> float:
         probe, began = self._archive.new_upload("step", 0, "probe", "whole", 1), time.monotonic()
@@ -136,8 +139,18 @@ class ObjectDirectory(StateDirectory):
     def verify(self, part: Shard, step: int) -> None:
         """Raises a CheckpointError if a part has no manifest. Chunk checksums are only verified on read."""
         self.look_again()
-        if not any(each.kind == "step" and (_part_of(each), each.step) == (part, step) for each in self._published()):
+        if not self._uploads_of(part, step):
             raise CheckpointError(f"{self.path} has no manifest of step {step}")
+
+    def share_download(self, step: int) -> None:
+        self._shared = {}
+        if upload := self._complete().get(((), step)):
+            with contextlib.suppress(DamagedObject):
+                self._shared[upload] = self._archive.open(upload)
+        sizes = {str(upload): file.size for upload, file in self._shared.items()}
+        inbox = Inbox(sizes, sum(sizes.values()))
+        for upload, file in self._shared.items():
+            file.share(inbox.region(str(upload)))
 
     def read(self, part: Shard, step: int) -> Any:
         state, file = self.map(part, step)
@@ -147,7 +160,7 @@ class ObjectDirectory(StateDirectory):
         return state
 
     def map(self, part: Shard, step: int) -> tuple[Any, ChunkedFile | None]:
-        own = (each for each in self._published() if each[:2] == ("step", step) and _part_of(each) == part)
+        own = self._uploads_of(part, step)
         if (upload := self._complete().get((part, step)) or max(own, key=lambda each: each.id, default=None)) is None:
             return None, None
         offset = 0
@@ -160,7 +173,8 @@ class ObjectDirectory(StateDirectory):
                 offset += size + -size % ALIGNMENT
 
         with _refusing_damage():
-            file = _with_progress(self._archive.open(upload), upload, self.store)
+            file = self._shared.pop(upload) if upload in self._shared else self._archive.open(upload)
+            _with_progress(file, upload, self.store)
             return unpack(file.header(), place), file
 
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
@@ -173,16 +187,20 @@ class ObjectDirectory(StateDirectory):
     ) -> None:
         own, (skeleton, tensors) = metadata(state), pack(state)
         name, parts = name_of_part(part) or "whole", len(set(own.get("parts", [()])))
+        self._publish((step, own.get("attempt") or "", name, parts), skeleton, _bytes_of(tensors), guard)
+
+    def write_share(self, description: Description, pieces: Iterable[Piece], guard: SaveGuard | None) -> None:
+        step, attempt, ranks = description.version
+        self._publish((step, attempt, f"rank-{description.rank}-share", ranks), description.encode(), pieces, guard)
+
+    def _publish(
+        self, name: tuple[int, str, str, int], header: bytes, pieces: Iterable[Piece], guard: SaveGuard | None
+    ) -> None:
+        """Uploads one file, whose ``name`` has the step, the attempt, the part and the number of parts."""
+        step = name[0]
+        check = functools.partial(guard.check, f"step {step} is not published in {self.path}") if guard else bool
         try:
-            upload = self._archive.new_upload("step", step, own.get("attempt") or "", name, parts)
-            refusal = f"step {step} is not published in {self.path}"
-            self._archive.publish(
-                upload,
-                skeleton,
-                _bytes_of(tensors),
-                self.kept,
-                functools.partial(guard.check, refusal) if guard else bool,
-            )
+            self._archive.publish(self._archive.new_upload("step", *name), header, pieces, self.kept, check)
         except TakenOver as error:
             abort_job(f"{error}, so this job stops. To run both, give each its own checkpoint directory")
             raise
@@ -195,6 +213,10 @@ class ObjectDirectory(StateDirectory):
         self._archive.delete([each for each in self._archive.published() if each.step > step])
         self.look_again()
 
+    def _uploads_of(self, part: Shard, step: int) -> list[Upload]:
+        plain = (each for each in self._published() if not each.is_of_rank)
+        return [each for each in plain if (_part_of(each), each.step) == (part, step)]
+
     def _published(self) -> dict[Upload, float]:
         if (listed := self._listed) is None:
             with writing():
@@ -204,7 +226,7 @@ class ObjectDirectory(StateDirectory):
     def _complete(self) -> dict[tuple[Shard, int], Upload]:
         """The files of the newest complete checkpoint of each step."""
         found = filter(saves.has_all_parts, reversed(saves.grouped(self._published())))
-        newest = {save[0].step: save for save in found if save[0].kind == "step"}
+        newest = {save[0].step: save for save in found if not save[0].is_of_rank}
         return {(_part_of(each), step): each for step, save in newest.items() for each in reversed(save)}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from seamark._base.exceptions import RestartAbort
@@ -16,7 +16,8 @@ from seamark._storage.disk.directory import KEPT
 from seamark._storage.disk.state_directory import StateDirectory, name_of_part
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import is_complete
-from seamark._storage.memory.index import HasSnapshot, SnapshotFinder, own_host
+from seamark._storage.memory.index import HasSnapshot, SnapshotFinder
+from seamark._storage.memory.sharing import own_host
 from seamark._torch.group import gather, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.marks import CheckpointError
@@ -68,15 +69,17 @@ class StateReader:
         of_snapshots: set[int] = set().union(*(steps for _, steps in told))
         if only is not None:
             of_checkpoints, of_snapshots = of_checkpoints & {only}, of_snapshots & {only}
+        regular: set[int] = set().union(*gather(self._directory.begun_steps())) if of_snapshots else set()
+        regular &= of_snapshots
         newest = None
         for step in sorted(of_checkpoints | of_snapshots, reverse=True):
             newest = self._read_checkpoint(step, seen, template) if step in of_checkpoints else None
             try:
-                if newest := newest or (self._read_snapshot(step, template) if step in of_snapshots else None):
+                if newest := newest or (self._read_snapshot(step, template, regular) if step in of_snapshots else None):
                     break
             except RestartAbort as abort:
-                # Unlike a periodic checkpoint, a snapshot may have each rank's own gradients.
-                if not any(older < step for older in of_checkpoints):
+                # Unlike a periodic checkpoint, an emergency checkpoint may have each rank's own gradients.
+                if step in regular or not any(older < step for older in (*of_checkpoints, *regular)):
                     raise
                 of_snapshots.remove(step)
                 tell_user(
@@ -85,7 +88,8 @@ class StateReader:
                 )
         if only is None:
             self._check_losses(has_complete_step=newest is not None)
-        latest = max([*of_snapshots, *(self.left_out if is_new_job else ())], default=0)
+            self._check_shares(sorted(step for step in regular if not newest or step > newest.step), newest)
+        latest = max([*(of_snapshots - regular), *([*self.left_out, *regular] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
             cause = "That" if self._directory.has_manifests else f"{LIKELY_CAUSE}, or that"
             tell_user(
@@ -100,6 +104,8 @@ class StateReader:
     def _read_checkpoint(self, step: int, seen: list[dict[Shard, set[int]]], template: Template) -> Found | None:
         now = [{part for part, found in rank.items() if step in found} for rank in seen]
         first = next(rank for rank, found in enumerate(now) if found)
+        if any(() in rank for rank in now):
+            self._directory.share_download(step)
         states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
         origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
         saved_parts = origin.parts if origin and origin.parts else self._shards
@@ -120,12 +126,12 @@ class StateReader:
                 )
         return None
 
-    def _read_snapshot(self, step: int, template: Template) -> Found | None:
-        when_damaged = f"a file of step {step} in {self._directory.path} does not match its checksum, and is not used"
-        _, found = SnapshotFinder(self._directory.snapshots(step), own_host(), when_damaged).restore(
-            self._shards, template
-        )
-        return found and found._replace(source="disk")
+    def _read_snapshot(self, step: int, template: Template, regular: Container[int]) -> Found | None:
+        disk = self._directory
+        when_damaged = f"a file of step {step} in {disk.path} does not match its checksum, and is not used"
+        finder = SnapshotFinder(disk.snapshots(step), own_host(), when_damaged, is_remote=disk.has_manifests)
+        _, found = finder.restore(self._shards, template)
+        return found and found._replace(source="disk", is_emergency=step not in regular)
 
     def _with_own_objects(self, state: Any) -> Any:
         """Returns ``state`` with the writing rank's small per-rank objects replaced by this rank's."""
@@ -147,6 +153,15 @@ class StateReader:
         routes = [(offered.index(part), rank) for rank, part in enumerate(self._parts) if not has_state[rank]]
         return next(iter(exchange(routes, lambda _: state).values()), state)
 
+    def _check_shares(self, unusable: Sequence[int], newest: Found | None) -> None:
+        """Raises MissingPart if more checkpoints lack a share than the one that a failure may have cut off."""
+        if len(unusable) >= (KEPT if newest else 2) and not self._directory.has_manifests:
+            raise MissingPart(
+                f"{self._directory.path} has only some intact files of each of the steps "
+                f"{', '.join(map(str, unusable))}, and nothing was deleted. Restore the files of their folders. To "
+                "continue from an older step, or from step 0, move these folders away"
+            )
+
     def _check_losses(self, *, has_complete_step: bool) -> None:
         """Raises MissingPart if saved parts were lost. A part that a failure kept from being written does not count."""
         disk = self._directory
@@ -156,7 +171,7 @@ class StateReader:
                     f"all checkpoints in {disk.path} are damaged, and nothing was deleted. Restore the objects, or "
                     "start again with --from-scratch or in another directory"
                 )
-            if self._rank == 0 and (steps := [file.step for file in disk.files() if not file.is_snapshot]):
+            if self._rank == 0 and (steps := [file.step for file in disk.files() if not file.is_emergency]):
                 tell_user(f"{disk.path} has only parts of step {max(steps)}, so training starts at step 0")
         if not self.left_out or disk.has_manifests:
             return
@@ -244,7 +259,7 @@ def newest_step(directory: StateDirectory) -> int | None:
 
 
 def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
-    """Returns the files of a complete emergency checkpoint of ``step``, or an empty list if there is none."""
+    """Returns the files of a complete checkpoint of ``step`` in snapshot format, or an empty list if there is none."""
     files = [(file, file.description) for file in directory.snapshots(step) if file.description]
     for version in sorted({found.version for _, found in files}):
         if is_complete([found for _, found in files if found.version == version]):
@@ -262,7 +277,7 @@ def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
 
 
 def has_saved_state(directory: StateDirectory) -> bool:
-    """Returns whether the ranks see any checkpoint part, or an emergency checkpoint of all ranks. Collective."""
+    """Returns whether the ranks see any checkpoint part, or the shares of all ranks. Collective."""
     if any(gather(any(map(directory.steps, directory.parts())))):
         return True
     files = [file for step in directory.snapshot_steps() for file in directory.snapshots(step)]

@@ -1,8 +1,10 @@
-"""The file format of emergency checkpoints: ``snapshot_STEP_ATTEMPT/rank-N.KIND``.
+"""The file format of checkpoints that consist of the ranks' shares: ``KIND_STEP_ATTEMPT/rank-N.share``.
 
 A file holds a prefix of a staging buffer, its `Description`, and the `_END` trailer. Each host can therefore write
-independently and at full disk speed, whereas a regular checkpoint needs torch and a comparison of all ranks' states.
-Tensor checksums are verified on read. The next complete checkpoint replaces all emergency checkpoints.
+independently and at full disk speed, and each tensor is stored once. Tensor checksums are verified on read.
+
+`REGULAR` checkpoints rotate. The next complete one replaces all `EMERGENCY` checkpoints, which may also have the files
+``rank-N.whole`` and ``rank-N.copy``.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import re
 import secrets
 import struct
 import zlib
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from seamark._storage.memory.description import Description, decode
@@ -20,26 +23,35 @@ from seamark._storage.memory.retention import Version
 from seamark.checkpointing.files import fsync, make_directory, names_in
 from seamark.checkpointing.streams import Streaming
 
-_FOLDER = re.compile(r"snapshot_([0-9]{8,})_([0-9a-f]{16})")
+REGULAR, EMERGENCY = KINDS = "step", "snapshot"
+_FOLDER = re.compile(r"(step|snapshot)_([0-9]{8,})_[0-9a-f]{16}")
 _FILE = re.compile(r"rank-[0-9]+\.(?:share|whole|copy)(?P<unfinished>\.[0-9a-f]{8}\.tmp)?")
 _END = struct.Struct("<QI18s")
 """The length and the checksum of the description, and `_SIGNATURE`."""
 _SIGNATURE = b"seamark snapshot 1"
 
 
-def folder_of(directory: Path, version: Version) -> Path:
+def folder_of(directory: Path, version: Version, kind: str = EMERGENCY) -> Path:
     """Returns the folder for the files of a snapshot version."""
-    return directory / f"snapshot_{version.step:08d}_{version.attempt}"
+    return directory / f"{kind}_{version.step:08d}_{version.attempt}"
 
 
-def folders_in(directory: Path) -> dict[Path, int]:
+def folders_in(directory: Path, kinds: Collection[str] = KINDS) -> dict[Path, int]:
     """Returns all snapshot folders in ``directory``, complete or not, mapped to their steps."""
-    return {directory / name: int(match[1]) for name in names_in(directory) if (match := _FOLDER.fullmatch(name))}
+    matches = filter(None, map(_FOLDER.fullmatch, names_in(directory)))
+    return {directory / match[0]: int(match[2]) for match in matches if match[1] in kinds}
 
 
 def files_in(folder: Path) -> list[Path]:
     """Returns the snapshot files in ``folder`` that were written completely."""
     return [folder / name for name in names_in(folder) if (match := _FILE.fullmatch(name)) and not match["unfinished"]]
+
+
+def has_all_shares(folder: Path) -> bool:
+    """Returns whether each rank has finished its file of a regular checkpoint. It may raise an OSError."""
+    files = files_in(folder)
+    found = next(filter(None, map(description_in, files)), None)
+    return found is not None and len(files) == found.version.ranks
 
 
 def name_of(description: Description) -> str:
@@ -48,16 +60,24 @@ def name_of(description: Description) -> str:
     return f"rank-{description.rank}.{kind}"
 
 
-def write(directory: Path, description: Description, data: memoryview) -> None:
-    """Atomically writes the first ``description.size`` bytes of ``data`` as a snapshot file, unless it exists."""
-    path = folder_of(directory, description.version) / name_of(description)
+def write(
+    folder: Path,
+    description: Description,
+    pieces: Iterable[bytes | memoryview],
+    streaming: Streaming,
+    check: Callable[[], object] = bool,
+) -> None:
+    """Atomically writes a snapshot file, unless it exists or ``check`` raises an error after the data is written."""
+    path = folder / name_of(description)
     if path.exists():
         return
     make_directory(path.parent)
     unfinished, header = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp"), description.encode()
     try:
         with open(unfinished, "xb") as file:
-            Streaming().write(file, 0, data[: description.size])
+            for piece in pieces:
+                streaming.write(file, file.tell(), piece)
+            check()
             file.write(header + _END.pack(len(header), zlib.crc32(header), _SIGNATURE))
             file.flush()
             os.fsync(file.fileno())
@@ -81,16 +101,16 @@ def description_in(path: Path) -> Description | None:
     return found if found and found.size == end - length else None
 
 
-def remove_until(directory: Path, step: float, *, after: int = -1) -> None:
-    """Removes emergency checkpoints later than ``after`` and up to ``step``, ignoring errors and unrelated files."""
+def remove_until(directory: Path, step: float, *, after: int = -1, kinds: Collection[str] = (EMERGENCY,)) -> None:
+    """Removes checkpoints later than ``after`` and up to ``step``, ignoring errors and unrelated files."""
     with contextlib.suppress(OSError):
-        for folder, saved in folders_in(directory).items():
+        for folder, saved in folders_in(directory, kinds).items():
             if after < saved <= step and not folder.is_symlink():
                 remove_folder(folder)
 
 
 def remove_folder(folder: Path) -> None:
-    """Removes the files of one emergency checkpoint, ignoring errors and unrelated files."""
+    """Removes the files of one checkpoint, ignoring errors and unrelated files."""
     with contextlib.suppress(OSError):
         for name in filter(_FILE.fullmatch, names_in(folder)):
             (folder / name).unlink(missing_ok=True)

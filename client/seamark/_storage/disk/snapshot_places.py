@@ -16,6 +16,7 @@ from seamark._storage.disk import snapshot_files
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark.checkpointing.job_lock import last_job
+from seamark.checkpointing.streams import Streaming
 
 
 class InFolder:
@@ -41,7 +42,8 @@ class InFolder:
 
     def write(self, description: Description, data: memoryview) -> None:
         """Writes one rank's snapshot file, unless it already exists."""
-        snapshot_files.write(self._directory, description, data)
+        folder = snapshot_files.folder_of(self._directory, description.version)
+        snapshot_files.write(folder, description, [data[: description.size]], Streaming())
 
     def descriptions(self, version: Version) -> list[Description]:
         """The descriptions in the finished files of a version."""

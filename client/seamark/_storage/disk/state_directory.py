@@ -6,15 +6,17 @@ from __future__ import annotations
 import abc
 import contextlib
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from seamark._objects import saves
-from seamark._objects.chunks import ChunkedFile
+from seamark._objects.chunks import ChunkedFile, Piece
 from seamark._objects.store import ObjectStore
 from seamark._state.schema import Metadata, PackedState, Shard
+from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import HasSnapshot
+from seamark._storage.memory.retention import Version
 from seamark.checkpointing.saving import SaveGuard
 from seamark.checkpointing.streams import Streaming
 
@@ -24,19 +26,20 @@ class SavedFile(NamedTuple):
 
     step: int
     is_snapshot: bool
+    is_emergency: bool
     size: int
     at: float
 
 
 class StateDirectory(abc.ABC):
-    """One run's checkpoint directory, as this rank sees it. No method is collective, and any thread may call them.
+    """One run's checkpoint directory, as this rank sees it. Any thread may call its methods.
 
     Attributes:
         store: reads and writes small auxiliary files in the directory.
         kept: the number of checkpoints to keep.
         streaming: can cancel a write.
         has_manifests: whether the directory is in object storage. There, the write that completes a checkpoint deletes
-            the superseded ones, so `drop`, `drop_snapshots` and `drop_other_parts` do nothing.
+            the superseded ones, so the methods that drop something do nothing, except for `drop_after`.
     """
 
     path: str | Path
@@ -68,11 +71,15 @@ class StateDirectory(abc.ABC):
 
     @abc.abstractmethod
     def snapshot_steps(self) -> set[int]:
-        """Returns the steps that have an emergency checkpoint, complete or not."""
+        """Returns the steps that have files in snapshot format, complete or not: shares, or an emergency checkpoint."""
+
+    @abc.abstractmethod
+    def divided_steps(self) -> set[int]:
+        """Returns the steps of the regular checkpoints for which each rank has written its share."""
 
     @abc.abstractmethod
     def snapshots(self, step: int) -> Sequence[HasSnapshot]:
-        """Returns the emergency checkpoint files of ``step``."""
+        """Returns the files of ``step`` that are in snapshot format."""
 
     @abc.abstractmethod
     def files(self) -> Iterator[SavedFile]:
@@ -105,12 +112,23 @@ class StateDirectory(abc.ABC):
         """Writes a checkpoint part atomically, unless ``guard`` rejects it, and removes old checkpoints."""
 
     @abc.abstractmethod
+    def write_share(self, description: Description, pieces: Iterable[Piece], guard: SaveGuard | None) -> None:
+        """Writes a rank's share of a regular checkpoint atomically, unless ``guard`` rejects it."""
+
+    @abc.abstractmethod
     def drop_after(self, step: int) -> None:
         """Removes all checkpoints later than ``step``."""
 
     def complete_steps(self) -> set[int]:
         """The steps that manifests prove to have been saved completely."""
         return set()
+
+    def begun_steps(self) -> set[int]:
+        """Returns `divided_steps`, and on a file system also the steps of which only some shares exist."""
+        return self.divided_steps()
+
+    def share_download(self, step: int) -> None:
+        """Has the next `read` of an unsharded checkpoint download it once for each host. Call it on all ranks."""
 
     def look_again(self) -> None:
         """Invalidates the cached directory listing."""
@@ -123,6 +141,12 @@ class StateDirectory(abc.ABC):
 
     def drop_snapshots(self, step: int) -> None:
         """Removes the emergency checkpoints that a complete checkpoint of ``step`` supersedes."""
+
+    def drop_step(self, step: int) -> None:
+        """Removes all files of ``step``, in any format."""
+
+    def drop_unfinished(self, but: Version) -> None:
+        """Removes the shares of the regular checkpoints that were not completed, except for the one that begins."""
 
     def drop_other_parts(self, parts: Sequence[Shard], complete: int) -> None:
         """Removes parts saved with a different world size, once the current parts have enough checkpoints."""

@@ -9,7 +9,6 @@ that they did not change. If the GPU has no memory for this, the host does all t
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import functools
 import itertools
@@ -37,6 +36,7 @@ from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.slots import SnapshotSlot
 from seamark._worker.connection.notices import tell_user
+from seamark.failures.cuda import is_out_of_memory
 
 MOST_PIECES = 160
 """The maximum number of chunks in which a GPU copies a state.
@@ -87,9 +87,12 @@ class Copy:
             if device == HOST:
                 self._from_host = _FromHost(*shared)
                 continue
-            with contextlib.suppress(torch.OutOfMemoryError):
+            try:
                 self._parts.append(_FromGpu(*shared))
                 continue
+            except RuntimeError as error:
+                if not is_out_of_memory(error):
+                    raise
             _copy_from_full_gpu(*shared)
         self.is_checked_later = bool(self._from_host and self._from_host.unchecked)
         self.is_overlapped = bool(self._parts) or self.is_checked_later
@@ -178,8 +181,8 @@ def _copy_from_full_gpu(
 ) -> None:
     """Copies the tensors of one GPU synchronously and without GPU memory, with the same result as `_FromGpu`."""
     tell_user(
-        "a GPU has too little free memory to copy a snapshot during the step. Such snapshots block the training while "
-        "the CPU copies and checks them, and become rarer"
+        "CUDA has too little free or pinned memory to copy a snapshot during the step. Such snapshots block the "
+        "training while the CPU copies and checks them, and become rarer"
     )
     # The attempt that has run out of memory may still be writing to the buffer.
     torch.cuda.synchronize(runs[0].treatment.device)

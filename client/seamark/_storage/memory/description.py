@@ -1,21 +1,20 @@
 """The metadata that describes the snapshot in a staging buffer.
 
-Emergency checkpoints store the same structure, so new fields must come last and have a default. Their writer uses this
-module, so it must not import torch.
+Checkpoints of shares store the same structure, so new fields must come last and have a default. The emergency
+checkpoint writer uses this module, so it must not import torch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 import msgspec
 import xxhash
 
-from seamark._state.layout import Fingerprint
+from seamark._state.layout import SMALL, Fingerprint, is_trained
 from seamark._state.schema import Content, Shard
 from seamark._storage.memory.retention import Version
 
-PREFIX = "snapshot "
 ELSEWHERE = -1
 """The offset of a tensor that another rank has stored."""
 
@@ -31,6 +30,13 @@ class Entry(msgspec.Struct, array_like=True):
         """Returns the object's size and hash, which are equal for equal objects."""
         size = len(self.skeleton) + sum(content.size for content in self.contents)
         return Fingerprint(size, xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((self.skeleton, self.contents))))
+
+
+def fingerprints_of(entries: Mapping[str, Entry]) -> dict[str, Fingerprint]:
+    """Returns the fingerprints of a state's objects. A large one that may differ by rank lists its tensors."""
+    found = {name: entry.fingerprint() for name, entry in entries.items()}
+    large = [name for name in found if found[name].size > SMALL and not is_trained(name, entries)]
+    return found | {name: found[name]._replace(contents=tuple(entries[name].contents)) for name in large}
 
 
 class Description(msgspec.Struct, array_like=True):

@@ -1,45 +1,51 @@
-"""Restores a state from snapshots, either in host memory or in an emergency checkpoint.
+"""Restores a state from snapshots, either in host memory or in a checkpoint that consists of the ranks' shares.
 
 Each tensor is looked up by checksum in all snapshots of the step: the rank's own, that of a rank on the same host that
 stored it for both, or one on another host. A tensor that fails its checksum is treated as missing.
+What comes from another host or from a bucket comes once for each host, into its ``Inbox``.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import logging
-import os
-import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 
-from seamark._base.environment import NODE
+from seamark._objects.chunks import ChunkedFile, DamagedObject
 from seamark._state.checksums import matches
 from seamark._state.encoding import unpack
 from seamark._state.layout import Fingerprint, check_divisible, layout_of, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import Content, Shard
 from seamark._state.transfer import exchange
+from seamark._storage.inbox import Inbox
 from seamark._storage.interface import Found, Template
-from seamark._storage.memory.description import Description, Entry, decode
-from seamark._storage.memory.packing import LARGE_STATE
+from seamark._storage.memory.description import Description, Entry, decode, fingerprints_of
+from seamark._storage.memory.packing import ALIGNMENT, LARGE_STATE
 from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
-from seamark._storage.memory.sharing import RankHost
+from seamark._storage.memory.sharing import RankHost, own_host, transfers_for
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.group import gather, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops.fence import InvalidStateError
+from seamark.checkpointing.saving import writing
 
 log = logging.getLogger("seamark.snapshots")
 
 Wanted = Content | int
 """An item to look up: a tensor, given by its checksum, or a snapshot description, given by its rank."""
+Obtained = dict[Wanted, torch.Tensor]
+Receive = Callable[[list[list[Any]], list[set[Any]], Obtained], Obtained | None]
+"""Gets this rank's missing items, given what each rank misses, what each offers, and this rank's own offers."""
 
 
 class HasSnapshot(Protocol):
-    """A staging buffer or a snapshot file. For a file in a bucket, call ``fetch(offset, size)`` before reading."""
+    """A staging buffer or a snapshot file. One in a bucket also has a ``name``, and a chunked ``file``."""
 
     description: Description | None
 
@@ -52,25 +58,43 @@ class OnHost:
 
     def __init__(self, slots: Iterable[HasSnapshot], version: Version) -> None:
         self._descriptions: dict[int, Description] = {}
-        self._places: dict[Content, list[tuple[memoryview, int, Any]]] = {}
+        self._places: dict[Content, list[tuple[memoryview | ChunkedFile, int]]] = {}
+        self._remote: dict[ChunkedFile, str] = {}
         self.is_damaged = False
         for slot in slots:
             if (description := slot.description) and description.version == version:
                 self._descriptions[description.rank] = description
-                data = slot.for_reading() if description.size else memoryview(b"")
-                fetch = getattr(slot, "fetch", None)
+                if file := getattr(slot, "file", None):
+                    self._remote[file] = slot.name  # type: ignore[attr-defined]
+                data = file or (slot.for_reading() if description.size else memoryview(b""))
                 for content, offset in description.stored():
-                    self._places.setdefault(content, []).append((data, offset, fetch))
+                    self._places.setdefault(content, []).append((data, offset))
+
+    def download(self, contents: Collection[Content]) -> None:
+        """Downloads tensors from a bucket together with the host's other ranks, so each comes once. Collective."""
+        sizes = {name: file.size for file, name in self._remote.items()}
+        inbox = Inbox(sizes, sum(content.size for content in contents))
+        ranges: dict[ChunkedFile, list[tuple[int, int]]] = {file: [] for file in self._remote}
+        for content in contents:
+            for file, offset in self._places.get(content, [])[:1]:
+                ranges[cast(ChunkedFile, file)].append((offset, content.size))
+        for file, name in self._remote.items():
+            file.share(inbox.region(name))
+        for waits, file in itertools.product((False, True), ranges):
+            # A tensor's checksum shows the damage.
+            with contextlib.suppress(DamagedObject), writing():
+                file.fetch_all(ranges[file], waits=waits)
 
     def unchecked(self, content: Content) -> torch.Tensor:
         """Returns the bytes of a tensor that this host is known to have, without verifying its checksum."""
         return next(self._candidates(content))
 
     def _candidates(self, content: Content) -> Iterator[torch.Tensor]:
-        for data, offset, fetch in self._places.get(content, ()):
-            if fetch:
-                fetch(offset, content.size)
-            yield torch.frombuffer(data, dtype=torch.uint8, count=content.size, offset=offset)
+        for data, offset in self._places.get(content, ()):
+            if isinstance(data, ChunkedFile):
+                with contextlib.suppress(DamagedObject), writing():
+                    data.fetch(offset, content.size)
+            yield _bytes_in(data.data if isinstance(data, ChunkedFile) else data, offset, content.size)
 
     def read(self, wanted: Wanted) -> torch.Tensor | None:
         """Returns the bytes of a tensor or snapshot description, or None if they are missing or corrupt.
@@ -110,14 +134,15 @@ def state_of(
 
 
 class SnapshotView(NamedTuple):
-    """A zero-copy view of this rank's complete snapshot in the staging buffers."""
+    """A zero-copy view of this rank's complete snapshot in the staging buffers. ``data`` is the rank's own buffer."""
 
     description: Description
     on_host: OnHost
+    data: memoryview
 
     def fingerprints(self) -> dict[str, Fingerprint]:
         """Returns the fingerprints of the snapshot's objects, keyed by name."""
-        return {name: entry.fingerprint() for name, entry in self.description.entries.items()}
+        return fingerprints_of(self.description.entries)
 
     def select(self, names: Collection[str]) -> dict[str, Any]:
         """Returns the objects called ``names`` from the snapshot's packed state."""
@@ -126,10 +151,28 @@ class SnapshotView(NamedTuple):
     def check(self, refusal: str) -> None:
         """Raises an InvalidStateError if the snapshot was corrupted, or overwritten after a restart, during a save."""
         contents = {content for entry in self.description.entries.values() for content in entry.contents}
-        if not all(matches(self.on_host.unchecked(content), content) for content in contents if content.size):
-            raise InvalidStateError(
-                f"{refusal}: its snapshot has changed in the host's memory. The next one will be saved"
-            )
+        _check(((content, self.on_host.unchecked(content)) for content in contents if content.size), refusal)
+
+
+class ShareView(NamedTuple):
+    """The prefix of a staging buffer that its rank saves. The description has the size of that prefix."""
+
+    description: Description
+    data: memoryview
+
+    def check(self, refusal: str) -> None:
+        """As `SnapshotView.check`, for these bytes alone."""
+        places = self.description.stored()
+        _check(((content, _bytes_in(self.data, offset, content.size)) for content, offset in places), refusal)
+
+
+def _check(tensors: Iterable[tuple[Content, torch.Tensor]], refusal: str) -> None:
+    if not all(matches(data, content) for content, data in tensors):
+        raise InvalidStateError(f"{refusal}: its snapshot has changed in the host's memory. The next one will be saved")
+
+
+def _bytes_in(data: memoryview, offset: int, size: int) -> torch.Tensor:
+    return torch.frombuffer(data, dtype=torch.uint8, count=size, offset=offset)
 
 
 class SnapshotFinder:
@@ -139,13 +182,17 @@ class SnapshotFinder:
         slots: the staging buffers or files that this rank can read.
         memory: an id that is equal on ranks that can read the same ``slots``.
         when_damaged: the warning to show on a checksum mismatch.
+        is_remote: whether the slots are files in a bucket.
         more: extra data to all-gather, which saves one collective per restart.
 
     Attributes:
         places: each rank's host and memory id.
     """
 
-    def __init__(self, slots: Sequence[HasSnapshot], memory: str, when_damaged: str, more: Any = None) -> None:
+    def __init__(
+        self, slots: Sequence[HasSnapshot], memory: str, when_damaged: str, more: Any = None, *, is_remote: bool = False
+    ) -> None:
+        self._is_remote = is_remote
         self._rank, self._slots, self._when_damaged = own_rank(), slots, when_damaged
         place = RankHost(own_host(), memory)
         described = (slot.description for slot in slots if slot.description)
@@ -186,8 +233,7 @@ class SnapshotFinder:
         if not (before := self._descriptions(on_host, range(version.ranks))):
             return None
         old_shards = [description.shard for description in before]
-        fingerprints = [{name: entry.fingerprint() for name, entry in old.entries.items()} for old in before]
-        layout = layout_of(old_shards, fingerprints)
+        layout = layout_of(old_shards, [fingerprints_of(old.entries) for old in before])
         check_divisible(layout.differing, version.ranks, len(shards))
         if set(old_shards) == set(shards):
             alike = [rank for rank, shard in enumerate(old_shards) if shard == shards[self._rank]]
@@ -202,18 +248,17 @@ class SnapshotFinder:
         return None if by_rank is None else new.state() | by_rank
 
     def _descriptions(self, on_host: OnHost, ranks: Collection[int]) -> list[Description]:
-        found = self._obtain(on_host, ranks)
+        found = self._obtain(on_host, ranks, self._receive_alone)
         return [] if found is None else [*filter(None, (decode(bytes(found[rank].numpy())) for rank in ranks))]
 
     def _entries(self, on_host: OnHost, entries: Mapping[str, Entry]) -> dict[str, Any] | None:
-        found = self._obtain(
-            on_host, dict.fromkeys(content for entry in entries.values() for content in entry.contents)
-        )
-        if found is None:
-            return None
-        return state_of(entries, found.__getitem__)
+        contents = dict.fromkeys(content for entry in entries.values() for content in entry.contents)
+        if self._is_remote:
+            on_host.download(contents)
+        found = self._obtain(on_host, contents, self._receive_for_host)
+        return None if found is None else state_of(entries, found.__getitem__)
 
-    def _obtain(self, on_host: OnHost, needed: Collection[Wanted]) -> dict[Wanted, torch.Tensor] | None:
+    def _obtain(self, on_host: OnHost, needed: Collection[Wanted], receive: Receive) -> Obtained | None:
         """Fetches the ``needed`` items locally or from other hosts. Returns None on all ranks if any is unavailable."""
         found = {wanted: data for wanted in needed if (data := on_host.read(wanted)) is not None}
         missing: list[list[Wanted]] = gather([wanted for wanted in needed if wanted not in found])
@@ -223,19 +268,40 @@ class SnapshotFinder:
         served = (rank for rank in range(len(missing)) if self._neighbours[rank % len(self._neighbours)] == self._rank)
         asked = {wanted for rank in served for wanted in missing[rank]}
         offered = {wanted: data for wanted in asked if (data := on_host.read(wanted)) is not None}
-        offers: list[set[Wanted]] = gather(set(offered))
-        transfers: dict[tuple[int, int], list[Wanted]] = {}
-        for rank, of_rank in enumerate(missing):
-            for wanted in of_rank:
-                if not (sources := [source for source, offer in enumerate(offers) if wanted in offer]):
-                    return None
-                transfers.setdefault((rank, sources[rank % len(sources)]), []).append(wanted)
-        routes = [(source, rank) for rank, source in sorted(transfers)]
-        received = exchange(routes, lambda rank: [offered[wanted] for wanted in transfers[rank, self._rank]])
-        for source, pieces in received.items():
-            found |= zip(transfers[self._rank, source], pieces, strict=True)
-            self._has_received = True
-        return found
+        if (received := receive(missing, gather(set(offered)), offered)) is None:
+            return None
+        self._has_received |= bool(received)
+        return found | received
+
+    def _receive_alone(self, missing: list[list[Any]], offers: list[set[Any]], offered: Obtained) -> Obtained | None:
+        if (transfers := transfers_for(missing, offers, range(len(missing)))) is None:
+            return None
+        received = exchange(transfers, lambda rank: [offered[wanted] for wanted in transfers[self._rank, rank]])
+        pairs = (zip(transfers[source, self._rank], pieces, strict=True) for source, pieces in received.items())
+        return dict(itertools.chain(*pairs))
+
+    def _receive_for_host(self, missing: list[list[Any]], offers: list[set[Any]], offered: Obtained) -> Obtained | None:
+        if not set().union(*missing) <= set().union(*offers):
+            return None
+        offsets, size = dict[Content, int](), 0
+        for content in dict.fromkeys(content for rank in self._neighbours for content in missing[rank]):
+            offsets[content], size = size, size + content.size + -content.size % ALIGNMENT
+        inbox = Inbox({self.places[self._rank].memory: size}, size)
+        region = inbox.region(self.places[self._rank].memory)
+        transfers = transfers_for(missing, offers, inbox.owners) or {}
+
+        def tensors_for(receiver: int) -> dict[str, Any]:
+            return {"": {str(at): offered[content] for at, content in enumerate(transfers[self._rank, receiver])}}
+
+        def places_for(source: int) -> dict[str, Any]:
+            ranges = [(offsets[content], content.size) for content in transfers[source, self._rank]]
+            for each in ranges:
+                region.allocate(*each)
+            return {"": {str(at): _bytes_in(region.writable, *each) for at, each in enumerate(ranges)}}
+
+        exchange(transfers, tensors_for, places_for)
+        gather(None)
+        return {content: _bytes_in(region.readable, offsets[content], content.size) for content in missing[self._rank]}
 
 
 class SnapshotIndex(SnapshotFinder):
@@ -269,8 +335,3 @@ class SnapshotIndex(SnapshotFinder):
                 if slot.version and slot.version not in kept.versions():
                     slot.clear()
         return kept
-
-
-def own_host() -> str:
-    """The name of this rank's node."""
-    return os.environ.get(NODE) or socket.gethostname()

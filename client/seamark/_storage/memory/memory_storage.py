@@ -7,35 +7,29 @@ ranks, and `follow`, which acts on the summed votes.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import secrets
-import time
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
 from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
+from seamark._storage.host_plan import FULL, Room
 from seamark._storage.interface import Found, Storage, Template
+from seamark._storage.memory.budget import SHORT, MemoryBudget
 from seamark._storage.memory.copying import Copy, CopyResult
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
-from seamark._storage.memory.limits import (
-    MOST_SLOTS,
-    Need,
-    Room,
-    allowed_bytes,
-    bytes_on_fullest_host,
-    is_memory_short,
-    room_for,
-    slots_wanted,
-)
 from seamark._storage.memory.mirror import Mirror, exchange_bytes
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
+from seamark._storage.memory.sizing import Sizing, watch_memory
 from seamark._storage.memory.slots import SPARE, Slots, SnapshotSlot, slots_in
 from seamark._storage.save_order import SaveNotes
 from seamark._torch import gpu, nccl
@@ -45,13 +39,13 @@ from seamark._worker.activity.progress import KeptSnapshots
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
+from seamark.failures.cuda import is_out_of_memory
 
 log = logging.getLogger("seamark.snapshots")
 
 CHANGING = "changing entries "
 """Name prefix of the per-rank area in host memory that lists the entries modified during an overlapped copy."""
-LOOK_AT_MEMORY = 5.0
-"""Seconds between checks of the host's free memory."""
+NO_MEMORY = "an allocation for a snapshot has failed"
 
 
 class _Unpublished(NamedTuple):
@@ -76,7 +70,9 @@ class MemoryStorage(Storage):
 
     Attributes:
         outlives: whether the snapshots outlive the processes.
-        kept: the snapshots that no rank may overwrite.
+        kept: the snapshots that the ranks keep.
+        budget: the memory that snapshots may take on this host.
+        has_lost_all: whether the snapshots have given way, so that a checkpoint should take their place soon.
         group: after `open`, the process group for the votes.
         attempt: after `open`, a name that all ranks share, and that is new after each failure.
         needs_plan: whether the ranks have to compare their tensors before the next copy.
@@ -104,17 +100,17 @@ class MemoryStorage(Storage):
         self.attempt = ""
         self._roles: dict[TensorKey, Role] = {}
         self._room: Room | None = None
+        self.budget = MemoryBudget(self._memory)
         self.needs_plan = True
         self._arrangement: Arrangement | None = None
         self._changing: set[str] = set().union(*map(json.loads, self._memory.headers(CHANGING)))
         """The entries that were taken for stable, and have changed during a copy."""
         self._known_changing = self._changing
-        self._slot_size: int | None = None
-        """The size of the largest snapshot so far, or None before the first snapshot."""
-        self._growths = 0
-        self._looked_at_memory = time.monotonic()
-        self._most_slots, self._allowed = MOST_SLOTS, 0
-        self._is_short_of_memory = False
+        self.has_lost_all = self._has_dropped = self._is_watched = False
+        self._lock = threading.Lock()
+        """Protects the buffers from the thread that gives memory back."""
+        self._is_copying = self._is_lent = False
+        """Whether the newest snapshot is still being copied or voted on, and whether a final save may need it."""
         self.copy: Copy | None = None
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
@@ -139,16 +135,20 @@ class MemoryStorage(Storage):
         self.open(step)
         version = self._version(step)
         self._mirror.is_urgent = True
-        # Twice, because the first vote may show that shared tensors have begun to differ.
-        for _ in range(2 * self.outlives):
+        # The first vote may only free a buffer, and the second show that shared tensors have begun to differ.
+        for _ in range(3 * self.outlives):
             self._mirroring.result()
             is_unsent = self._room and self._room.mirrors and version not in (self.kept.sending, self.kept.mirrored)
-            if self.kept.confirmed != version or is_unsent:
+            if self.kept.confirmed != version:
                 self.begin_copy(step, Packed(state), waits=True)
                 if result := self.finish_copy():
                     self.publish(result)
-                self.follow(step, Vote(*totals(self.vote(Vote()), self.group)))
-                self.free_unused()
+            elif is_unsent:
+                self._own = Vote(missing=self.view(step) is None)
+            else:
+                break
+            self.follow(step, Vote(*totals(self.vote(Vote()), self.group)))
+            self.free_unused()
         self._mirroring.result()
         self._mirror.is_urgent = False
         gather(None)
@@ -171,9 +171,15 @@ class MemoryStorage(Storage):
         attempt = gather(secrets.token_hex(8))[0]
         self._senders: dict[int, Slots] = {}
         self._of_others: list[Slots] = []
+        self._sends_copies: bool | None = None
+        """Whether `_senders` and `_of_others` were chosen for a room with mirrors; None before the first choice."""
+        useful = FULL + (self._disk_is_busy is not None) + 2 * bool(self._receivers) if self.outlives else 1
+        self._sizing = Sizing(self.budget, self._places[self._rank].host, self._receivers, useful)
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
             self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
+        if not self.budget.concession.pins:
+            self.slots.stop_pinning()
         self.attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
@@ -200,23 +206,32 @@ class MemoryStorage(Storage):
         """The number of bytes that this rank contributes to an emergency checkpoint."""
         return self._arrangement.share if self._arrangement else 0
 
-    def footprint(self) -> tuple[int, int]:
-        """Returns the size of the full state and the largest snapshot memory use of any host. Valid after a copy."""
-        assert self._room is not None
-        memory = bytes_on_fullest_host(self._needs, self._receivers if self._room.mirrors else (), self._slots_wanted())
-        return sum(need.original for need in self._needs), memory
+    @property
+    def room(self) -> Room | None:
+        """The snapshots that fit into the hosts' memory; None until the ranks have tried to take one."""
+        return self._room
 
     @property
     def has_room(self) -> bool:
         """False if the hosts have too little memory for snapshots."""
         return self._room is None or self._room.slots > 0
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the next snapshot has to wait for the end of a write or a transfer. It is the same on all ranks."""
+        return self._room is not None and self.kept.is_full(self._room.slots)
+
+    @property
+    def overwrites_only_snapshot(self) -> bool:
+        """Whether a restart would find no snapshot during the next copy."""
+        return self._room is not None and self._room.slots == 1 and self.kept.confirmed is not None
+
     def summary(self, seconds: float, share: float) -> KeptSnapshots:
         """Returns the snapshot status to report, given a snapshot's cost and its time fraction. Valid after `open`."""
         kept = (self.kept.confirmed, self.kept.mirrored) if self.outlives else (None, None)
         in_memory, on_other_host = (version.step if version else -1 for version in kept)
         has_room, has_room_for_copies = self.has_room and self.outlives, self._room is None or self._room.mirrors
-        state, memory = self.footprint() if self._room and has_room else (0, 0)
+        state, memory = (self._room.state, max(self._room.taken.values())) if self._room and has_room else (0, 0)
         flags = has_room, bool(self._receivers), has_room_for_copies
         return KeptSnapshots(in_memory, on_other_host, seconds, share, *flags, state_bytes=state, memory_bytes=memory)
 
@@ -240,8 +255,9 @@ class MemoryStorage(Storage):
         searched: Sequence[int] = (),
         *,
         waits: bool,
+        in_each_step: bool = False,
     ) -> None:
-        """Starts copying a state into a free staging buffer, if there is one.
+        """Starts copying a state into a staging buffer, if one is free or can be spared.
 
         Args:
             step: the next step.
@@ -249,26 +265,46 @@ class MemoryStorage(Storage):
             stable: the entries that don't change before ``copy.before_update()``.
             searched: the indices of the tensors to scan for NaN and inf.
             waits: whether to wait for a large buffer that is not allocated yet.
+            in_each_step: whether the user wants a snapshot in each step, and so as many buffers as that takes.
         """
         self.copy = None
+        self._sizing.must_not_wait |= in_each_step
         if self._changing != self._known_changing and stable:
             # Only now is it clear that the loop goes on, and that neither a restore nor later code made the change.
             self._note_changing()
-        if self.has_room and self.needs_plan:
-            self._plan(packed)
-        if packed is None or self._room is None or not self.has_room:
+        if self.needs_plan:
+            self._compare(step, packed)
+        if packed is None or (self.needs_plan and self._room is None):
             return
         arguments = packed, self._roles, stable - self._changing, searched
         if self._arrangement is None or not self._arrangement.fits(*arguments):
             self._arrangement = Arrangement(*arguments)
         arrangement = self._arrangement
-        # The first snapshot may have had gradients that the later ones leave out, so more slots may fit.
-        has_shrunk = self._slot_size == 0 and arrangement.keys.keys() != self._roles.keys()
-        self._own = Vote(missing=True, needs_plan=has_shrunk or not arrangement.has_all_roles)
-        if slot := self._free_slot(step, arrangement, waits=waits or not arrangement.is_large):
-            self.copy = Copy(packed.tensors, arrangement, slot)
-            self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
+        self._own = Vote(missing=True, needs_plan=arrangement.unknown_bytes > 0)
+        waits |= not arrangement.is_large
+        # Otherwise the buffers would grow to hold new tensors once for each rank.
+        if waits or world_size() == 1 or arrangement.unknown_bytes <= SPARE * arrangement.state_bytes:
+            self._sizing.measure(arrangement, self._roles)
+            if self._room is None:
+                self._adopt(self._sizing.agree(self.group))
+            with self._lock, self._skipping_without_memory(step):
+                self._is_copying, self._is_lent = True, False
+                if self._sizing.fits and (slot := self._free_slot(arrangement, waits=waits)):
+                    self.copy = Copy(packed.tensors, arrangement, slot)
+                    self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
         packed.release()
+
+    @contextlib.contextmanager
+    def _skipping_without_memory(self, step: int) -> Iterator[None]:
+        """Ends the block if an allocation in it fails, and lowers the budget if that was in host memory."""
+        try:
+            yield
+        except (OSError, MemoryError, RuntimeError) as error:
+            if not (isinstance(error, OSError) or is_out_of_memory(error)):
+                raise
+            log.warning("the snapshot of step %d is skipped: %s", step, error)
+            if getattr(error, "errno", None) != errno.ECANCELED and not isinstance(error, torch.OutOfMemoryError):
+                self._sizing.give_way(self.slots.count_ready(self._sizing.size, self.kept.versions()), NO_MEMORY)
 
     def _note_changing(self) -> None:
         """Warns about entries that were modified during an overlapped copy, and records them in host memory.
@@ -287,99 +323,87 @@ class MemoryStorage(Storage):
         """Waits for the pending copy and returns its result, or None if there is no copy or it may be corrupt."""
         if self.copy is None or self._unpublished is None:
             return None
-        result, (*_, arrangement, groups) = self.copy.finish(), self._unpublished
-        self._changing = self._changing | {arrangement.entries[number] for number in result.changed}
-        # Only now have the collectives before the snapshot ended.
-        return None if result.changed or ((self.copy.is_overlapped or groups) and self.is_invalid(groups)) else result
+        step, *_, arrangement, groups = self._unpublished
+        with self._skipping_without_memory(step):
+            result = self.copy.finish()
+            self._changing = self._changing | {arrangement.entries[number] for number in result.changed}
+            # Only now have the collectives before the snapshot ended.
+            if not result.changed and not ((self.copy.is_overlapped or groups) and self.is_invalid(groups)):
+                return result
+        return None
 
     def publish(self, result: CopyResult) -> None:
         """Makes the copy a snapshot that a restart can find."""
         assert self._unpublished is not None
         step, packed, slot, places, _ = self._unpublished
         rank, entries = self._rank, packed.entries(result.contents, places.offsets)
-        try:
-            slot.publish(
-                Description(
-                    self._version(step), rank, self._shards[rank], entries, places.size, places.mirrored, places.share
-                )
-            )
-        except OSError:
-            self._most_slots, self._is_short_of_memory = 0, True
-            return
         checksums = {key: result.contents[number].checksum for key, number in places.keys.items()}
-        self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, checksums))
+        sizes = places.size, places.mirrored, places.share
+        with self._skipping_without_memory(step):
+            slot.publish(Description(self._version(step), rank, self._shards[rank], entries, *sizes))
+            self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, checksums))
 
     def drop(self, step: int) -> None:
         """Discards this rank's snapshot of ``step``."""
         if not self._is_over():
             self.slots.drop(self._version(step))
 
-    def _slots_wanted(self) -> int:
-        assert self._room is not None
-        return slots_wanted(self._room, outlives=self.outlives, has_disk=self._disk_is_busy is not None)
+    def _free_slot(self, arrangement: Arrangement, *, waits: bool) -> SnapshotSlot | None:
+        kept, most, self.slots.gpu = self.kept.versions(), self._sizing.slots, arrangement.gpu
+        size = max(self._sizing.size, arrangement.size)
+        if arrangement.is_large:
+            # Later snapshots may be smaller, so an early one gets only the buffer that it needs.
+            self.slots.make_ahead(size, kept, min(self.slots.count(kept) + 1, most) if self._sizing.is_first else most)
+        spare = {*filter(None, [self.kept.spare(most)])} if self.slots.count(kept) >= most else set()
+        with self._noting_loss():
+            # A state that keeps growing could outgrow each buffer before that is ready.
+            return self.slots.take(size, kept - spare, most, waits=waits or self._sizing.keeps_growing)
 
-    def _free_slot(self, step: int, arrangement: Arrangement, *, waits: bool) -> SnapshotSlot | None:
-        assert self._room is not None
-        kept, most, self.slots.gpu = self.kept.versions(), self._room.slots, arrangement.gpu
-        # The first snapshot may have gradients that later ones leave out, so only one slot gets its size.
-        is_first, size = self._slot_size is None, max(self._slot_size or 0, arrangement.size)
-        if self._slot_size and size > self._slot_size * (1 + SPARE / 2):
-            self._growths += 1
-            self._slot_size = size = size + (size // 8 if self._growths > 1 else 0)
-        self._slot_size = 0 if is_first else self._slot_size or size
-        # A state that keeps growing could outgrow each slot before that is ready.
-        waits |= self._growths > 1
+    @contextlib.contextmanager
+    def _noting_loss(self) -> Iterator[None]:
+        """Has the next vote tell the other ranks if the block clears the snapshot ``kept.confirmed``."""
+        newest = [*filter(None, [self.kept.confirmed])]
+        had = self.slots.count(newest)
         try:
-            if arrangement.is_large:
-                self.slots.make_ahead(size, kept, self.slots.count(kept) + 1 if is_first else self._slots_wanted())
-            slot = self.slots.take(size, kept, most, waits=waits)
-        except OSError as error:
-            log.warning("the snapshot of step %d is skipped: %s", step, error)
-            self._most_slots, self._is_short_of_memory = self.slots.count_ready(size, kept), True
-            return None
-        if self.slots.count(kept) >= most and self._rank == 0:
-            tell_user(
-                f"the hosts have memory for only {most} snapshots of each rank, so some steps get none while one is "
-                "being saved or sent to another host. A failure then repeats several steps"
-            )
-        return slot
+            yield
+        finally:
+            self._has_dropped |= self.slots.count(newest) < had
 
-    def _plan(self, packed: Packed | None) -> None:
-        """Finds out which tensors are equal, and how many snapshots fit. This waits for all ranks."""
+    def _compare(self, step: int, packed: Packed | None) -> None:
+        """Finds out which tensors are equal on which ranks. This waits for all ranks."""
         # Ranks whose tensor has differed once never share it again, or each change would cost a snapshot.
-        firsts = {key: role.first for key, role in self._roles.items()}
-        own = packed and {
-            key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
-            for key, number in packed.keys().items()
-        }
+        firsts, own = {key: role.first for key, role in self._roles.items()}, None
+        with self._skipping_without_memory(step):
+            own = packed and {
+                key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
+                for key, number in packed.keys().items()
+            }
         checksums = gather(own, self.group)
-        if packed is None or None in checksums:
-            return
-        self.needs_plan = False
-        self._roles = roles_of(self._rank, checksums, self._places)
-        self._needs = gather(self._need(Arrangement(packed, self._roles, frozenset(), ())), self.group)
-        self._room = room = room_for(self._needs, self._receivers)
-        self._is_short_of_memory = False
-        if room.warning and self._rank == 0:
-            tell_user(room.warning)
-        self._mirroring.result()
-        if not room.mirrors:
-            self.kept = self.kept._replace(mirrored=None, sending=None)
-        if not room.slots:
-            # An older snapshot would be restored in place of the newer states on the disk.
-            self.kept = Kept(writing=self.kept.writing)
-        self._assign_slots(room)
+        if None not in checksums:
+            self.needs_plan = False
+            self._roles = roles_of(self._rank, checksums, self._places)
 
-    def _need(self, arrangement: Arrangement) -> Need:
-        # A host that runs short gives up one slot at a time (`free_unused`), and not all at once.
-        self._allowed = allowed = max(self._allowed, allowed_bytes(self._memory.used_bytes()))
-        host = self._places[self._rank].host
-        roles = ((key, self._roles.get(key)) for key in arrangement.keys)
-        original = sum(arrangement.sizes) - sum(key.size for key, role in roles if role and role.first != self._rank)
-        return Need(host, allowed, arrangement.size, arrangement.mirrored, self._most_slots, original)
+    def _adopt(self, room: Room) -> None:
+        self.has_lost_all = not room.slots and (self.has_lost_all or self.kept.confirmed is not None)
+        self._room = room
+        self.kept = self.kept.within(room.slots, mirrors=room.mirrors)
+
+    def _give_back(self) -> None:
+        """Frees one buffer, because the host is short of memory. The newest snapshot goes last."""
+        gpu.allow_calls_during_capture()
+        with self._lock:
+            kept, before = self.kept.versions(), self.slots.count_allocated()
+            if not before or self._is_copying or self._is_over():
+                return
+            if self.slots.count(kept) == before and not self._is_lent:
+                kept -= {self.kept.spare(1)}
+            with self._noting_loss():
+                self.slots.shrink(kept, before - 1)
+            self._sizing.give_way(before - 1, SHORT)
 
     def _assign_slots(self, room: Room) -> None:
         """Finds the slots that this rank fills for others, and those that no rank on this host fills any more."""
+        self._sends_copies = room.mirrors
         near = [rank for rank, place in enumerate(self._places) if place.memory == self._memory.id]
         copies = dict(enumerate(self._receivers if room.mirrors else ()))
         self._senders = {
@@ -397,8 +421,11 @@ class MemoryStorage(Storage):
         of_copy, self._own, self._unpublished = self._own, Vote(missing=True), None
         is_sending = self._mirroring.is_busy
         not_sent = not is_sending and self._mirroring.result() is False
-        if not_sent and self._most_slots > 2:
-            self._most_slots, self._is_short_of_memory = 2, True
+        if not_sent and not self._is_over():
+            self._sizing.give_way(FULL - 1, NO_MEMORY)
+        with self._lock:
+            # From now on, only the vote decides about the snapshots.
+            self._is_copying, has_dropped, self._has_dropped = True, self._has_dropped, False
         return own._replace(
             missing=of_copy.missing,
             unequal=of_copy.unequal,
@@ -406,7 +433,10 @@ class MemoryStorage(Storage):
             not_sent=not_sent,
             resting=self._mirror.is_resting,
             writing=bool(self._disk_is_busy and self._disk_is_busy()),
-            needs_plan=of_copy.needs_plan or self._is_short_of_memory,
+            needs_plan=of_copy.needs_plan,
+            needs_room=self._sizing.is_outdated(),
+            dropped=has_dropped,
+            unready=self.slots.are_being_made,
         )
 
     def follow(self, step: int, vote: Vote) -> SnapshotView | None:
@@ -416,24 +446,38 @@ class MemoryStorage(Storage):
         """
         self.needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
         version = self._version(step)
-        self.kept = kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
+        wants_another = bool(vote.waits) and self._sizing.want_another()
+        if wants_another or vote.needs_room:
+            self._adopt(self._sizing.agree(self.group))
+        self.kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
+        if self._room:
+            self._adopt(self._room)
+        kept = self.kept
         if self._is_over():
             return None
+        if self._room and self._sends_copies != self._room.mirrors and not vote.sending:
+            self._assign_slots(self._room)
         if kept.confirmed == version and self.outlives:
             self._notes.good(kept.versions())
             self._call.saved(step)
         if kept.sending == version and not vote.sending:
-            self._begin_mirror(self.slots.having(version), kept.versions() - {version})
-        return self.view(step) if kept.writing == version and not vote.writing else None
+            self._begin_mirror(self.slots.having(version), {*filter(None, [kept.mirrored])} - {version})
+        return self._view(version) if kept.writing == version and not vote.writing else None
 
     def view(self, step: int) -> SnapshotView | None:
-        """Returns this rank's snapshot of ``step``, or None unless it is the latest snapshot that all ranks have."""
-        if (version := self._version(step)) != self.kept.confirmed:
-            return None
-        description = self.slots.having(version).description
-        assert description is not None
-        on_host = OnHost((slot for slots in slots_in(self._memory).values() for slot in slots), version)
-        return SnapshotView(description, on_host)
+        """Returns this rank's snapshot of ``step``, or None unless it is the latest snapshot that all ranks have.
+
+        It stays in memory until the next snapshot begins.
+        """
+        with self._lock:
+            self._is_lent = (version := self._version(step)) == self.kept.confirmed and not self._has_dropped
+            return self._view(version) if self._is_lent else None
+
+    def _view(self, version: Version) -> SnapshotView:
+        slot = self.slots.having(version)
+        assert slot.description is not None
+        on_host = OnHost((each for slots in slots_in(self._memory).values() for each in slots), version)
+        return SnapshotView(slot.description, on_host, slot.for_reading() if slot.description.size else memoryview(b""))
 
     def _begin_mirror(self, slot: SnapshotSlot, kept: set[Version]) -> None:
         receiver, senders = self._receivers[self._rank], self._senders
@@ -454,12 +498,29 @@ class MemoryStorage(Storage):
         if not self.outlives:
             self.kept = Kept(writing=self.kept.writing)
         kept = self.kept.versions()
-        if self._room:
-            self.slots.shrink(kept, self._room.slots)
-        if self.is_large and self.has_room and time.monotonic() > self._looked_at_memory + LOOK_AT_MEMORY:
-            self._looked_at_memory = time.monotonic()
-            if self._slots_wanted() > 2 and is_memory_short(self._memory.used_bytes()):
-                self._most_slots, self._is_short_of_memory = self._slots_wanted() - 1, True
+        with self._lock:
+            self._is_copying = False
+            if self._room:
+                self.slots.shrink(kept, self._room.slots)
+            self._give_pins_back()
+        if self.is_large and self.has_room and not self._is_watched:
+            self._is_watched = True
+            watch_memory(self.budget, self._give_back)
         for slots in self._of_others:
             slots.shrink(kept, 0)
         self._of_others = [slots for slots in self._of_others if slots.count(kept)]
+
+    def _give_pins_back(self) -> None:
+        """Unpins the buffers if CUDA has refused to pin on this host, where the limit may be one for all processes."""
+        if refusal := self.slots.pin_refusal:
+            if not self.slots.are_being_made:
+                self.slots.pin_refusal = ""
+            self.slots.stop_pinning()
+            with contextlib.suppress(OSError):
+                self.budget.stop_pinning()
+            tell_user(
+                f"CUDA can't pin the memory of the snapshots beside the script's ({refusal}), so Seamark leaves all "
+                "pinned memory to the script, and training waits for each copy to finish"
+            )
+        elif self.slots.gpu and not self.slots.are_being_made and not self.budget.concession.pins:
+            self.slots.stop_pinning()

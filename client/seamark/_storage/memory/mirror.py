@@ -11,8 +11,8 @@ import msgspec
 import torch
 
 from seamark._base.job_settings import MIRROR_EVERY, MIRROR_INTERFACE
+from seamark._storage.host_plan import FULL
 from seamark._storage.memory.description import decode
-from seamark._storage.memory.limits import MOST_SLOTS
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.group import group_for, on_all_ranks
@@ -84,7 +84,7 @@ class Mirror:
             description = decode(bytes(_receive(group, header.new_empty(length), sender).numpy()))
             assert description is not None
             try:
-                slot = None if is_over() else slots.take(description.size, kept, MOST_SLOTS)
+                slot = None if is_over() else slots.take(description.size, kept, FULL)
             except OSError:
                 slot = None
             under_way.append(group.send([_number(slot is not None)], sender, ANSWER))

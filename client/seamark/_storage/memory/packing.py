@@ -11,8 +11,7 @@ import torch
 from seamark._state.checksums import ROW_BYTES, content_of
 from seamark._state.encoding import pack
 from seamark._state.finite import FLOATS
-from seamark._state.layout import Fingerprint
-from seamark._state.schema import Content
+from seamark._state.schema import KEYS, Content
 from seamark._storage.memory.description import ELSEWHERE, Entry
 from seamark._storage.memory.sharing import SMALLEST_SHARED, Role, TensorKey
 
@@ -73,10 +72,9 @@ class Packed:
         """Returns an `Entry` for each object, given the checksums and offsets of all tensors."""
         return {name: Entry(self._skeletons[name], contents[span], offsets[span]) for name, span in self.spans.items()}
 
-    def fingerprints(self) -> dict[str, Fingerprint]:
-        """Returns the fingerprint of each packed object, computed from the current values of its tensors."""
-        entries = self.entries([content_of(tensor) for tensor in self.tensors], [])
-        return {name: entry.fingerprint() for name, entry in entries.items()}
+    def contents(self) -> list[Content]:
+        """Returns the checksums of the tensors' current values. This waits for the GPU."""
+        return [content_of(tensor) for tensor in self.tensors]
 
 
 class Keeping(IntEnum):
@@ -143,7 +141,8 @@ class Arrangement:
         self.state_bytes = sum(self.sizes)
         self.is_large = self.state_bytes >= LARGE_STATE
         by_number = {number: roles[key] for key, number in self.keys.items() if key in roles}
-        self.has_all_roles = len(by_number) == len(self.keys)
+        self.unknown_bytes = sum(key.size for key in self.keys if key not in roles)
+        """The size of the tensors that the ranks have not compared yet, and so all store."""
         self.entries = [name for name, span in packed.spans.items() for _ in range(span.start, span.stop)]
         """The name of the entry that each tensor belongs to, by tensor index."""
         wanted, own = set(searched), Role()
@@ -177,6 +176,12 @@ class Arrangement:
                 self.mirrored = self.size
             if treatment.keeping <= Keeping.SAVED:
                 self.share = self.size
+
+    @property
+    def gradient_bytes(self) -> int:
+        """The bytes of accumulated gradients in the buffer."""
+        places = zip(self.entries, self.sizes, self.offsets, strict=True)
+        return sum(size for name, size, offset in places if name == KEYS["gradients"] and offset != ELSEWHERE)
 
     def fits(
         self, packed: Packed, roles: Mapping[TensorKey, Role], stable: frozenset[str], searched: Sequence[int]

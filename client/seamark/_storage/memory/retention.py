@@ -1,7 +1,8 @@
 """Decides which snapshots to keep and which to restore. All ranks reach the same result from the same votes.
 
-A rank never overwrites a `Kept` snapshot, and a step replaces an older one only after all ranks have confirmed it.
-There is therefore always a step that all ranks have, even if some ranks run ahead.
+A step replaces an older one only after all ranks have confirmed it. If no staging buffer is free, a rank overwrites the
+newest snapshot, while an older one is kept for the disk or for another host. With two buffers, there is therefore
+always a step that all ranks have, even if some ranks run ahead.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ class Vote(NamedTuple):
         next_vote, next_snapshot: the steps that rank 0 has planned.
         microseconds: the rank's cost per snapshot.
         other_step: the sum is 0 if all ranks are at the same step.
-        needs_plan: the rank has new tensors, or less memory than planned.
+        needs_plan: the rank has new tensors, which the ranks have to compare.
+        needs_room: the size of the rank's state, or the memory for it, is no longer as planned.
+        dropped: the rank has overwritten or freed its snapshot ``Kept.confirmed``.
+        unready: the rank is still allocating a staging buffer.
+        waits: a snapshot is long overdue, because all staging buffers are being saved or sent.
         leaves: the rank received SIGTERM.
         in_doubt: the rank takes no further snapshots, after an internal error or Ctrl-C.
         loop_ends: the rank's loop has ended.
@@ -78,6 +83,10 @@ class Vote(NamedTuple):
     microseconds: int = 0
     other_step: int = 0
     needs_plan: int = 0
+    needs_room: int = 0
+    dropped: int = 0
+    unready: int = 0
+    waits: int = 0
     leaves: int = 0
     in_doubt: int = 0
     loop_ends: int = 0
@@ -91,7 +100,7 @@ class Vote(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """The snapshots that no rank may overwrite.
+    """The snapshots that the ranks keep.
 
     Attributes:
         confirmed: the newest one that all ranks have.
@@ -109,12 +118,31 @@ class Kept(NamedTuple):
         """Returns the versions of all kept snapshots."""
         return {version for version in self if version is not None}
 
+    def spare(self, slots: int) -> Version | None:
+        """Returns the snapshot that the next one may overwrite if none of the ``slots`` staging buffers is free."""
+        needed = (self.sending, self.writing, self.mirrored if slots > 1 else None)
+        return None if self.confirmed in needed else self.confirmed
+
+    def is_full(self, slots: int) -> bool:
+        """Returns whether the next snapshot has to wait for the end of a write or a transfer."""
+        return 0 < slots <= len(self.versions()) and self.spare(slots) is None
+
+    def within(self, slots: int, *, mirrors: bool) -> Kept:
+        """Returns the snapshots that stay with ``slots`` staging buffers. A write or a transfer may finish."""
+        # Without buffers, an older snapshot would be restored in place of the newer states on the disk.
+        confirmed = self.confirmed if slots else None
+        has_place = slots > 1 or self.mirrored == confirmed
+        return self._replace(confirmed=confirmed, mirrored=self.mirrored if mirrors and has_place else None)
+
     def after(self, vote: Vote, version: Version, *, mirrors: bool) -> Kept:
         """Returns the snapshots to keep after the vote on ``version``.
 
         If it becomes ``sending`` or ``writing``, the ranks start to replicate or save it.
         """
         confirmed, mirrored, sending, writing = self
+        if vote.dropped:
+            mirrored = None if mirrored == confirmed else mirrored
+            confirmed = max(filter(None, (mirrored, sending, writing)), default=None)
         if sending and not vote.sending:
             mirrored, sending = mirrored if vote.not_sent else sending, None
         if not vote.writing:

@@ -6,10 +6,16 @@ still equal. If they are not, that snapshot does not count, and the ranks compar
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+import os
+import socket
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 import xxhash
+
+from seamark._base.environment import NODE
+
+T = TypeVar("T", bound=Hashable)
 
 SMALLEST_SHARED = 16 << 10
 """The minimum size in bytes of a deduplicated tensor. Smaller ones, like RNG states, are often equal by chance."""
@@ -86,6 +92,31 @@ def receivers(hosts: Sequence[str]) -> list[int]:
     following = {name: ranks[after] for name, after in zip(names, [*names[1:], names[0]], strict=True)}
     found = [following[host][ranks[host].index(rank) % len(following[host])] for rank, host in enumerate(hosts)]
     return found if len(names) > 1 else []
+
+
+def transfers_for(
+    missing: Sequence[Sequence[T]], offers: Sequence[Collection[T]], owners: Sequence[int]
+) -> dict[tuple[int, int], list[T]] | None:
+    """Returns the items to send, by source and receiver, or None if no rank offers one of them.
+
+    The arguments are indexed by rank. Ranks with the same owner share what they receive, so they take turns.
+    """
+    askers: dict[tuple[int, T], list[int]] = {}
+    for rank, items in enumerate(missing):
+        for item in items:
+            askers.setdefault((owners[rank], item), []).append(rank)
+    transfers: dict[tuple[int, int], list[T]] = {}
+    for turn, ((_, item), ranks) in enumerate(askers.items()):
+        if not (sources := [source for source, offer in enumerate(offers) if item in offer]):
+            return None
+        receiver = ranks[turn % len(ranks)]
+        transfers.setdefault((sources[receiver % len(sources)], receiver), []).append(item)
+    return dict(sorted(transfers.items()))
+
+
+def own_host() -> str:
+    """The name of this rank's node."""
+    return os.environ.get(NODE) or socket.gethostname()
 
 
 def _number_of(value: object) -> int:

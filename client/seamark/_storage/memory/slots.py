@@ -20,12 +20,12 @@ from collections.abc import Callable, Collection
 import torch
 
 from seamark._base.free_memory import free_bytes
-from seamark._storage.memory.description import PREFIX, Description, decode
+from seamark._storage.memory.budget import NEGLIGIBLE
+from seamark._storage.memory.description import Description, decode
 from seamark._storage.memory.retention import Version
 from seamark._torch.background import Background
 from seamark._torch.gpu import allow_calls_during_capture
-from seamark._worker.connection.notices import tell_user
-from seamark._worker.host.host_memory import Area, HostMemory
+from seamark._worker.host.host_memory import SNAPSHOT, Area, HostMemory
 
 SPARE = 1 / 64
 """The fraction of extra capacity in a staging buffer, for state such as a history that grows at every step."""
@@ -38,6 +38,8 @@ REST_FACTOR = 3
 
 The driver holds a host-wide lock while pinning, so only the buffer for the next snapshot is pinned without pauses.
 """
+LEFT_TO_PIN = 1 << 30
+"""The bytes that the script must still be able to pin after a buffer is pinned, or that buffer's size if it is less."""
 _FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
 
 
@@ -86,16 +88,19 @@ class SnapshotSlot:
         gpu: torch.device | None,
         is_over: Callable[[], bool] = bool,
         rest: Callable[[float], object] = bool,
-    ) -> None:
+    ) -> str:
         """Enlarges the buffer to hold ``size`` bytes, and pins it if ``gpu`` is given. Its snapshot is preserved.
 
         ``rest`` is called after each pinned chunk, with the seconds for which the driver should be left to others.
+
+        Returns:
+            CUDA's reason if it has refused to pin, and otherwise an empty string. The buffer is ready in both cases.
 
         Raises:
             OSError: the host has too little memory.
         """
         if self.is_ready(size, gpu):
-            return
+            return ""
         self.ready = 0
         wanted = max(-(-(int(size * (1 + SPARE)) + 1) // mmap.PAGESIZE) * mmap.PAGESIZE, self.capacity)
         mapping = self._area.map(wanted)
@@ -108,9 +113,9 @@ class SnapshotSlot:
                 raise OSError(errno.ENOMEM, "too little memory is free")
             self._area.allocate(mapping, start, min(ALLOCATED_AT_ONCE, wanted - start))
         self._replace_mapping(mapping)
-        if gpu is not None:
-            self._pin(gpu, wanted, rest)
+        refusal = "" if gpu is None else self._pin(gpu, wanted, rest)
         self.ready = wanted
+        return refusal
 
     def publish(self, description: Description) -> None:
         """Writes the description to the buffer's header, which makes the snapshot valid."""
@@ -145,25 +150,48 @@ class SnapshotSlot:
             self.data(offset, size).copy_(data[:size], non_blocking=True)
             offset, data = offset + size, data[size:]
 
-    def _pin(self, gpu: torch.device, size: int, rest: Callable[[float], object]) -> None:
-        """Pins the buffer, so that copies from the GPU are asynchronous. If pinning fails, copies block the CPU."""
+    def unpin(self) -> None:
+        """Unpins the buffer, which keeps its snapshot. Copies from a GPU then block the CPU."""
+        if self._unpin is not None:
+            self._unpin()
+        self._unpin = None
+
+    def _pin(self, gpu: torch.device, size: int, rest: Callable[[float], object]) -> str:
+        """Pins the buffer, so that copies from the GPU are asynchronous. Returns CUDA's reason if it refuses."""
         pinned: list[int] = []
         self._unpin = weakref.finalize(self, _unpin, gpu, pinned, os.getpid(), self._mapping)
         self._unpin.atexit = False
-        for piece in self.data(0, size).split(PINNED_AT_ONCE):
-            began = time.monotonic()
-            if refusal := _call_cuda(gpu, "cudaHostRegister", piece.data_ptr(), len(piece), _FOR_ALL_GPUS):
-                tell_user(
-                    f"CUDA can't pin the memory of the snapshots ({refusal}), so training waits for each copy to finish"
-                )
-                break
-            pinned.append(piece.data_ptr())
-            rest(REST_FACTOR * (time.monotonic() - began))
+        refusal = _pin(gpu, self.data(0, size), pinned, rest)
+        if not refusal and size >= NEGLIGIBLE:
+            refusal = self._probe_pinning(gpu, min(size, LEFT_TO_PIN), rest)
+        if refusal:
+            self.unpin()
+        return refusal
+
+    def _probe_pinning(self, gpu: torch.device, size: int, rest: Callable[[float], object]) -> str:
+        """Returns CUDA's reason if it would refuse to pin ``size`` further bytes, as it may under WSL 2.
+
+        A second mapping of the buffer's own pages is pinned for a moment, so the probe needs no memory.
+        """
+        mapping, pinned = self._area.map(size), list[int]()
+        refusal = _pin(gpu, torch.frombuffer(mapping, dtype=torch.uint8), pinned, rest)
+        _unpin(gpu, pinned, os.getpid(), mapping)
+        return refusal if "out of memory" in refusal else ""
 
     def _replace_mapping(self, mapping: mmap.mmap | None) -> None:
-        if self._unpin is not None:
-            self._unpin()
-        self._mapping, self._unpin = mapping, None
+        self.unpin()
+        self._mapping = mapping
+
+
+def _pin(gpu: torch.device, data: torch.Tensor, pinned: list[int], rest: Callable[[float], object]) -> str:
+    """Pins ``data`` in chunks, whose addresses it adds to ``pinned``. Returns CUDA's reason if it refuses one."""
+    for piece in data.split(PINNED_AT_ONCE):
+        began = time.monotonic()
+        if refusal := _call_cuda(gpu, "cudaHostRegister", piece.data_ptr(), len(piece), _FOR_ALL_GPUS):
+            return refusal
+        pinned.append(piece.data_ptr())
+        rest(REST_FACTOR * (time.monotonic() - began))
+    return ""
 
 
 def _unpin(gpu: torch.device, addresses: list[int], pid: int, _: mmap.mmap | None) -> None:
@@ -195,20 +223,41 @@ class Slots:
         is_over: whether a fault has given the slots to a new attempt, which stops that thread.
 
     Attributes:
-        gpu: the GPU that copies into the buffers, if any.
+        pin_refusal: CUDA's reason, once it has refused to pin a buffer.
     """
 
     def __init__(
         self, memory: HostMemory, rank: int, thread: Background[None] | None = None, is_over: Callable[[], bool] = bool
     ) -> None:
         self._memory, self._thread, self._is_over = memory, thread, is_over
-        self._prefix = f"{PREFIX}{rank} "
+        self._prefix = f"{SNAPSHOT}{rank} "
         self._slots = [SnapshotSlot(area) for area in memory.areas(self._prefix).values()]
         self._growing: list[SnapshotSlot] = []
         """The staging buffers that are being enlarged, which the background thread owns meanwhile."""
         self._error: OSError | None = None
         self._is_awaited = False
-        self.gpu: torch.device | None = None
+        self._gpu: torch.device | None = None
+        self._pins, self.pin_refusal = True, ""
+
+    @property
+    def gpu(self) -> torch.device | None:
+        """The GPU for which the buffers are pinned, if any."""
+        return self._gpu if self._pins else None
+
+    @gpu.setter
+    def gpu(self, device: torch.device | None) -> None:
+        self._gpu = device
+
+    def stop_pinning(self) -> None:
+        """Unpins the buffers, and pins no further one. No copy from a GPU may be running."""
+        self._pins = False
+        for slot in self._slots:
+            if slot not in self._growing:
+                slot.unpin()
+
+    def _note(self, refusal: str) -> None:
+        if refusal:
+            self._pins, self.pin_refusal = False, refusal
 
     @property
     def are_being_made(self) -> bool:
@@ -238,7 +287,7 @@ class Slots:
         rest: Callable[[float], object] = bool
         try:
             while self._growing:
-                self._growing[0].grow(size, self.gpu, self._is_over, rest)
+                self._note(self._growing[0].grow(size, self.gpu, self._is_over, rest))
                 self._growing, rest = self._growing[1:], lambda seconds: time.sleep(0 if self._is_awaited else seconds)
         except OSError as error:
             self._error, self._growing = error, []
@@ -259,7 +308,7 @@ class Slots:
             self._add_up_to(self.count(kept) + 1)
             if not (slot := next(iter(self._free(kept)), None)):
                 return None
-            slot.grow(size, self.gpu)
+            self._note(slot.grow(size, self.gpu))
         slot.clear()
         # The writer holds a slot before it reads the header. So it finds no snapshot there, or is seen here.
         return None if slot.is_being_saved else slot
@@ -286,6 +335,10 @@ class Slots:
         """Returns how many buffers hold one of the ``kept`` snapshots or have room for ``size`` bytes."""
         return sum(slot.version in kept or slot.capacity > size for slot in self._slots)
 
+    def count_allocated(self) -> int:
+        """Returns how many buffers take memory."""
+        return sum(slot.capacity > 0 for slot in self._slots)
+
     def shrink(self, kept: Collection[Version], most: int) -> None:
         """Frees buffers that hold none of the ``kept`` snapshots, until ``most`` buffers remain."""
         for slot in self._free(kept)[max(most - self.count(kept), 0) :]:
@@ -311,6 +364,6 @@ class Slots:
 def slots_in(memory: HostMemory) -> dict[int, list[SnapshotSlot]]:
     """Returns all of a run's staging buffers on this host, by rank."""
     found: dict[int, list[SnapshotSlot]] = {}
-    for name, area in memory.areas(PREFIX).items():
+    for name, area in memory.areas(SNAPSHOT).items():
         found.setdefault(int(name.split()[1]), []).append(SnapshotSlot(area))
     return found

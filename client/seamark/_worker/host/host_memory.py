@@ -29,6 +29,8 @@ from seamark._base.system_calls import memfd_create
 MEMFD_NAME = "seamark-memory"
 SAVE_ORDER = "save order "
 """An area with this name prefix tells the fork server to write an emergency checkpoint when the job ends."""
+SNAPSHOT = "snapshot "
+"""An area with this name prefix is a staging buffer."""
 
 _WINDOW = 1 << 41
 INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = _WINDOW - 1, _WINDOW - 2, _WINDOW - 3
@@ -191,6 +193,10 @@ class HostMemory:
     def within(self, name: str) -> HostMemory:
         """Returns the nested group of areas called ``name``, like a subdirectory."""
         return HostMemory(self._fd, f"{self._prefix}{name}/")
+
+    def whole(self) -> HostMemory:
+        """Returns the namespace that has all areas of the file."""
+        return HostMemory(self._fd) if self._prefix else self
 
     def area(self, name: str) -> Area:
         """Returns the area called ``name``, creating an empty one if needed."""

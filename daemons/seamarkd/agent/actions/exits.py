@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from seamark._base.oom_kills import OomKills
 from seamark._worker.user_stops import QUIT_REASON
 from seamark.protocol.messages import AbortJob
 from seamarkd.agent.actions.checkpoints import CheckpointNews
@@ -19,7 +20,6 @@ from seamarkd.agent.actions.progress import reached
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
-from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.keeper.base.memory import DEBUGGER_QUIT, has_flag
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker

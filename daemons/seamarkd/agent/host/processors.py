@@ -8,7 +8,7 @@ import math
 import os
 from pathlib import Path
 
-from seamarkd.agent.host.oom import CGROUPS
+from seamark._base.oom_kills import CGROUPS
 
 
 @functools.cache

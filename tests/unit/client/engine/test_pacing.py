@@ -4,7 +4,6 @@ import itertools
 
 import pytest
 
-from seamark._engine.intervals import Failures, longest_interval
 from seamark._engine.pacing import REPORT_AFTER, Pacing, StepPlan, Stretch
 
 
@@ -35,25 +34,12 @@ def test_a_calm_job_gets_ever_rarer_snapshots_after_its_credit():
     assert gaps == sorted(gaps)
 
 
-@pytest.mark.parametrize(
-    ("hours", "setting", "longest"), [(0, 1800, 300), (4, 1800, 300), (12, 1800, 900), (99, 1800, 1800), (99, 300, 300)]
-)
-def test_the_limit_of_the_intervals_grows_with_the_age_of_the_job(hours, setting, longest):
-    pacing = Pacing("auto")
-    pacing.max_interval, pacing.mean_cost, pacing.failures = setting, 60.0, Failures(seconds=1e7)
-    pacing.add_stretch(0, Stretch(1, 3600.0 * hours, 0.0), None)
-    assert (pacing.longest, pacing.interval) == pytest.approx((longest, 0.95 * longest))
-    assert pacing.failures.between_saves(600.0, pacing.longest) == pytest.approx(longest)
-
-
-@pytest.mark.parametrize(("cost", "percent"), [(0.5, 0.1), (5.0, 0.4)])
-def test_a_calm_month_loses_little(cost, percent):
-    month, trained, lost, failures = 30 * 86400.0, 0.0, 0.0, Failures()
-    while trained < month:
-        interval = failures._replace(seconds=trained).between_snapshots(cost, 0.95 * longest_interval(trained, 1800))
-        # One failure in the month repeats half of an interval, whenever it comes.
-        trained, lost = trained + interval, lost + cost + interval / month * interval / 2
-    assert 100 * lost / month < percent
+@pytest.mark.parametrize("cost", [0.05, 2.0, 40.0])
+def test_snapshots_for_evaluations_and_saves_keep_a_calm_run_below_five_percent(cost):
+    events = range(0, 60_000, 50)
+    snapshots = simulate(60_000, cost=cost, seconds=lambda step: 10.0 if step in events else 1.0, saves=events)[2]
+    later = [step for step in snapshots if step >= 1_000]
+    assert cost * len(later) / (59_000 * 1.18 + cost * len(later)) <= 0.05
 
 
 def test_a_later_job_continues_with_the_cost_and_the_credit():
@@ -62,18 +48,6 @@ def test_a_later_job_continues_with_the_cost_and_the_credit():
     later.add_stretch(100, Stretch(1, 0.1, 0.0), None)
     assert (later.cost, later.has_settled) == (0.5, True)
     assert later.plan(100, has_snapshot=True).snapshot > 300
-
-
-def test_each_kind_of_failure_shortens_the_intervals_that_it_needs():
-    def intervals(failures):
-        return failures.between_snapshots(0.5), failures.between_copies(0.5), failures.between_saves(0.5)
-
-    calm = Failures(seconds=3000.0)
-    assert intervals(calm) == (60, 60, 300)
-    for count, source in enumerate(["memory", "other host", "disk"], 1):
-        shorter = [now < then for now, then in zip(intervals(calm.after_restart(source)), intervals(calm), strict=True)]
-        assert shorter == [True] * count + [False] * (3 - count)
-    assert calm._replace(is_stopped=True).after_restart("disk") == calm
 
 
 @pytest.mark.parametrize(("share", "gap"), [(None, 1), (0.02, 250), (0.5, 10)])

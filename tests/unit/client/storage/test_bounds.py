@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 
 import seamark
-from seamark._engine.intervals import Failures
 from seamark._storage.disk.directory import Directory, steps_to_keep
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
+from seamark._storage.host_plan import Failures
 from seamark._storage.memory import mirror
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from seamark._storage.memory.limits import MOST_SLOTS
+from seamark._storage.host_plan import FULL, MOST_SLOTS
 from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, Vote, kept_after_fault, restorable
 from seamark._storage.memory.sharing import receivers
 from support.proofs import seeds
 
-OLD, NEW = Version(4, "a", 2), Version(5, "a", 2)
+FIRST, OLD, NEW = (Version(step, "a", 2) for step in (3, 4, 5))
 
 
 @pytest.mark.parametrize(
@@ -29,6 +29,11 @@ OLD, NEW = Version(4, "a", 2), Version(5, "a", 2)
         pytest.param(Kept(OLD), Vote(disk_is_due=1), Kept(NEW, None, NEW, NEW), id="the disk is due"),
         pytest.param(Kept(OLD), Vote(disk_is_due=1, accumulates=1), Kept(NEW, None, NEW), id="gradients wait"),
         pytest.param(Kept(OLD, writing=OLD), Vote(disk_is_due=1, writing=1), Kept(NEW, None, NEW, OLD), id="it hangs"),
+        pytest.param(Kept(OLD, OLD), Vote(dropped=2), Kept(NEW, None, NEW), id="it is overwritten"),
+        pytest.param(Kept(OLD, OLD), Vote(dropped=1, missing=1), Kept(), id="it is overwritten in vain"),
+        pytest.param(
+            Kept(OLD, writing=FIRST), Vote(dropped=1, missing=1), Kept(FIRST), id="an older one takes its place"
+        ),
     ],
 )
 def test_what_is_kept_after_a_vote(before, vote, after) -> None:
@@ -48,6 +53,7 @@ class Rank:
     stage: str = "computes"
     sends: Version | None = None
     writes: bool = False
+    has_dropped: bool = False
 
 
 @dataclass
@@ -66,10 +72,12 @@ class Job:
     def __post_init__(self) -> None:
         self.receivers = receivers(self.hosts)
         self.skips = self.chance.choice([0.0, 0.0, 0.2])
+        self.most = self.chance.choice([1, FULL, MOST_SLOTS])
         self.begin(None, ())
 
     def begin(self, version: Version | None, history: tuple) -> None:
-        kept = kept_after_fault(self.held(), version)
+        kept = kept_after_fault(self.held(), version).within(self.most, mirrors=True)
+        self.promised_elsewhere = min(self.promised_elsewhere, kept.mirrored.step if kept.mirrored else 0)
         for slots in self.slots.values():
             slots[:] = [slot for slot in slots if slot[0] in kept.versions()]
         self.attempt, self.history, self.votes = f"{self.chance.random()} {next(self.attempts)}", history, {}
@@ -87,10 +95,16 @@ class Job:
     def content(self, step: int) -> tuple:
         return self.history + (self.attempt,) * (step - len(self.history))
 
-    def clear_a_slot(self, host: str, rank: int, kept: Kept) -> None:
+    def clear_a_slot(self, host: str, rank: int, kept: set[Version | None], most: int) -> None:
         slots = self.slots.setdefault((host, rank), [])
-        slots[:] = [slot for slot in slots if slot[0] in kept.versions()]
-        assert len(slots) < MOST_SLOTS
+        slots[:] = [slot for slot in slots if slot[0] in kept]
+        assert len(slots) < most
+
+    def make_room(self, number: int) -> None:
+        rank, host = self.ranks[number], self.hosts[number]
+        kept = rank.kept.versions()
+        rank.has_dropped = sum(slot[0] in kept for slot in self.slots.get((host, number), [])) >= self.most
+        self.clear_a_slot(host, number, kept - {rank.kept.spare(self.most)} if rank.has_dropped else kept, self.most)
 
     def move(self, number: int) -> None:
         rank, host, chance = self.ranks[number], self.hosts[number], self.chance.random()
@@ -104,13 +118,14 @@ class Job:
             rank.step, rank.stage = rank.step + 1, "waits"
             self.finished = min(other.step for other in self.ranks)
         elif rank.stage == "waits" and self.learn(number):
-            self.clear_a_slot(host, number, rank.kept)
-            rank.stage = "copies"
+            rank.stage, rank.has_dropped = "copies", False
+            if not rank.kept.is_full(self.most):
+                self.make_room(number)
         elif rank.stage == "copies":
-            if not (skips := chance < self.skips):
+            if not (skips := chance < self.skips or rank.kept.is_full(self.most)):
                 self.slots[host, number].append((self.version(rank.step), self.content(rank.step)))
             own = Vote(missing=skips, sending=bool(rank.sends), writing=rank.writes, disk_is_due=chance > 0.9)
-            self.votes.setdefault(rank.step, []).append(own)
+            self.votes.setdefault(rank.step, []).append(own._replace(dropped=rank.has_dropped))
             rank.stage = "computes"
 
     def learn(self, number: int) -> bool:
@@ -126,14 +141,16 @@ class Job:
         self.promised_elsewhere = max(self.promised_elsewhere, rank.kept.mirrored.step if rank.kept.mirrored else 0)
         rank.writes |= rank.kept.writing == version
         if rank.kept.sending == version:
-            self.clear_a_slot(self.hosts[self.receivers[number]], number, rank.kept)
+            self.clear_a_slot(self.hosts[self.receivers[number]], number, {rank.kept.mirrored}, FULL)
             rank.sends = version
         return True
 
     def check(self) -> None:
         held = self.held()
-        assert newest_step(held) >= self.promised
-        if not self.skips:
+        if self.most == 1:
+            return
+        assert newest_step(held) >= (self.promised if self.most == MOST_SLOTS else self.promised > 0)
+        if not self.skips and self.most == MOST_SLOTS:
             assert newest_step(held) >= self.finished - 1, "more than one finished step would be repeated"
         for lost in set(self.hosts):
             assert newest_step([found for found in held if found.host != lost]) >= self.promised_elsewhere

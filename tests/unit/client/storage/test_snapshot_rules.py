@@ -10,8 +10,8 @@ import torch
 from seamark._base.free_memory import free_bytes
 from seamark._state.checksums import content_of, content_of_sums, row_sums
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
-from seamark._storage.memory.limits import Need, allowed_bytes, room_for
-from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
+from seamark._state.schema import Content
+from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of, transfers_for
 from seamark.inprocess.exceptions import RestartAbort
 
 KEYS = [TensorKey("model", number, 1 << 20) for number in range(40)]
@@ -48,22 +48,15 @@ def test_copies_go_to_the_next_host() -> None:
     assert receivers(["a", "a"]) == []
 
 
-@pytest.mark.parametrize(
-    ("megabytes", "slots", "mirrors", "warning"),
-    [
-        (10_000, 5, True, ""),
-        (500, 3, True, ""),
-        (499, 4, False, "which need 500 MB: after the loss of a host, the run resumes from its last checkpoint"),
-        (200, 2, False, "after the loss of a host, the run resumes from its last checkpoint"),
-        (199, 0, False, "which need 200 MB: none are taken"),
-    ],
-)
-def test_less_memory_gives_less_protection_and_one_warning(megabytes, slots, mirrors, warning) -> None:
-    needs = [Need("large", 10**12, 100 << 20, 100 << 20), Need("small", megabytes << 20, 100 << 20, 100 << 20)]
-    room = room_for(needs, [1, 0])
-    assert (room.slots, room.mirrors, bool(room.warning)) == (slots, mirrors, bool(warning))
-    assert warning in room.warning
-    assert "the host large" not in room.warning
+def test_a_new_host_gets_each_tensor_once_and_its_ranks_take_turns() -> None:
+    missing = [[], [], [*"abcd"], [*"abcd", "own"]]
+    transfers = transfers_for(missing, [{*"abcd"}, {*"abcd", "own"}, set(), set()], owners=[0, 0, 2, 2])
+    assert transfers == {(0, 2): ["a", "c"], (1, 3): ["b", "d", "own"]}
+
+
+def test_ranks_that_share_no_memory_each_get_what_they_miss() -> None:
+    assert transfers_for([[], ["a"], ["a"]], [{"a"}, set(), set()], owners=[0, 1, 2]) == {(0, 1): ["a"], (0, 2): ["a"]}
+    assert transfers_for([[], ["a"]], [set(), set()], owners=[0, 1]) is None
 
 
 def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Path) -> None:
@@ -73,12 +66,6 @@ def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Pa
     for name, text in {"max": "1000", "current": "900", "stat": "active_file 30\ninactive_file 20\nshmem 5"}.items():
         (tmp_path / f"job/memory.{name}").write_text(text)
     assert free_bytes(tmp_path, tmp_path / "own") == 150
-
-
-def test_a_wrong_setting_is_named(monkeypatch) -> None:
-    monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "4G")
-    with pytest.raises(ValueError, match="MEGABYTES=4G is not a number of megabytes"):
-        allowed_bytes(0)
 
 
 def as_a_gpu_does(tensor):
@@ -120,3 +107,13 @@ def test_stages_get_parts_of_their_own_and_cannot_be_divided_again() -> None:
 
 def test_a_large_object_of_each_rank_is_not_taken_for_a_shard() -> None:
     assert layout([(0,), (1,)], replay=[1, 2]) == ([(0,), (1,)], set(), ["replay"])
+
+
+@pytest.mark.parametrize(("own_bytes", "parts"), [(SMALL // 2, [(), ()]), (2 * SMALL, [(0,), (1,)])])
+def test_an_object_counts_only_with_the_tensors_in_which_it_differs(own_bytes, parts) -> None:
+    table = Content(50 * SMALL, 7)
+    objects = [
+        {"model buffers": Fingerprint(table.size + own_bytes, rank, (table, Content(own_bytes, rank)))}
+        for rank in range(2)
+    ]
+    assert layout_of([(), ()], objects).parts == parts

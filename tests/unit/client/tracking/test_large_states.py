@@ -61,7 +61,7 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
     def grow(*arguments, original=SnapshotSlot.grow):
         threads.append(threading.current_thread().name)
         assert may_grow.wait(60)
-        original(*arguments)
+        return original(*arguments)
 
     monkeypatch.setattr(SnapshotSlot, "grow", grow)
     model, optimizer = build()
@@ -71,8 +71,8 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
         if step >= 5:
             may_grow.set()
             settle(state)
-    assert (threads, len(capacities(memory))) == (["seamark-slots"] * 3, 3)
-    line = "the state has 487.5 kB; snapshots take 1.5 MB of a host's memory, and checkpoints up to 1.9 MB of disk"
+    assert (threads, len(capacities(memory))) == (["seamark-slots"] * 2, 2)
+    line = "the state has 487.5 kB; snapshots take 975.1 kB of a host's memory, and checkpoints up to 1.9 MB of disk"
     assert caplog.text.count(line) == 1
 
 
@@ -90,19 +90,6 @@ def test_saves_leave_the_processor_to_the_steps(memory, tmp_path):
     nice = {name: priority_of(name) for name in ("MainThread", "seamark-snapshots", "seamark-disk")}
     assert nice["seamark-snapshots"] == nice["MainThread"]
     assert nice["seamark-disk"] == min(nice["MainThread"] + LOW_PRIORITY, 19)
-
-
-def test_a_host_that_runs_short_gets_back_all_slots_but_two(memory, tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_storage, "LOOK_AT_MEMORY", 0.0)
-    model, optimizer = build()
-    state = seamark.track(tmp_path, max_overhead=None, model=model, optimizer=optimizer)
-    for step in state.steps(12):
-        update(model, optimizer)
-        settle(state)
-        if step == 5:
-            assert len(capacities(memory)) == 3
-            monkeypatch.setattr("seamark._storage.memory.limits.free_bytes", lambda: 0)
-    assert (len(capacities(memory)), state._run._memory.kept.confirmed.step) == (2, 11)
 
 
 def swap_for_evaluation(model, optimizer):

@@ -388,7 +388,7 @@ def test_too_little_memory_is_one_warning_and_the_disk_protects(memory, tmp_path
         monkeypatch.setattr("seamark._storage.memory.slots.free_bytes", lambda: 0)
     with pytest.raises(Fault):
         result(simple(8), seamark.track, 6, tmp_path, save_every=0)
-    assert notes(caplog).count("too little free memory for snapshots") == 1
+    assert notes(caplog).count("none are taken, so checkpoints block training") == 1
     assert result(simple(8), seamark.track, directory=tmp_path) == (result(simple(8), Plain)[0], 2)
 
 

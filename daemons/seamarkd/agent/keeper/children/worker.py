@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from types import ModuleType, TracebackType
 from typing import NoReturn
 
-from ..base.memory import MEMORY_FD
+from ..base.memory import MEMORY_FD, has_save_order
 from ..base.records import PROGRESS_FD, write_status
 from ..imports.first_import import hide_torch, use_threads
 from ..imports.import_log import ImportLog
@@ -94,6 +94,7 @@ class Worker:
         except OSError as error:
             sys.exit(f"can't enter the working directory {self.cwd}: {error.strerror}")
         bind_to(self.cpus)
+        give_way_after_kill()
         prepare_checkpoints()
         init_again.give_each_group_new_keys()
         if self.head_start is None:
@@ -154,6 +155,14 @@ def bind_to(cpus: Sequence[int]) -> None:
             os.sched_setaffinity(0, cpus)
         except OSError as error:
             print(f"seamark: can't bind to CPUs {cpus}: {error.strerror}", file=sys.stderr, flush=True)
+
+
+def give_way_after_kill() -> None:
+    """Frees the snapshots of earlier workers if one was killed for lack of memory, before the script needs it again."""
+    if MEMORY_FD in os.environ and has_save_order(int(os.environ[MEMORY_FD])):
+        # The job's interpreter may have an earlier version of Seamark.
+        with contextlib.suppress(ImportError):
+            importlib.import_module("seamark._storage.memory.budget").give_way_after_kill()
 
 
 def prepare_checkpoints() -> None:

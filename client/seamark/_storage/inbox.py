@@ -1,0 +1,147 @@
+"""A temporary file through which the ranks of a host share the tensors that they download or receive for a resume.
+
+It has no name, so the kernel frees it when the last rank has dropped those tensors. It is in memory if the budget of
+the snapshots has room for it. Otherwise it is on the local disk, whose pages the kernel can reclaim.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Mapping
+
+import xxhash
+
+from seamark._base.free_memory import free_bytes
+from seamark._base.job_settings import SNAPSHOT_MEGABYTES
+from seamark._base.system_calls import memfd_create
+from seamark._storage.memory.budget import NEGLIGIBLE, allowance
+from seamark._storage.memory.sharing import own_host
+from seamark._torch.group import gather, own_rank
+
+_MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000
+_mmap = ctypes.CDLL(None, use_errno=True).mmap
+_mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64)
+_mmap.restype = ctypes.c_void_p
+_mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+
+
+class Inbox:
+    """The inbox of this rank's host. Construct it on all ranks.
+
+    Args:
+        sizes: the size in bytes of each region, by name. Only pages that are written take room.
+        needed: the bytes that this rank will use.
+
+    Attributes:
+        owners: by rank, the lowest rank that has the same inbox.
+    """
+
+    def __init__(self, sizes: Mapping[str, int], needed: int) -> None:
+        self._places, self._end = dict[str, tuple[int, int]](), 0
+        for name, size in sorted(sizes.items()):
+            self._places[name] = self._end, size
+            self._end += size + -size % mmap.PAGESIZE
+        own = own_host(), xxhash.xxh3_64_intdigest(repr(self._places).encode())
+        told = gather((own, needed))
+        near = [rank for rank, (other, _) in enumerate(told) if other == own]
+        size, owner = min(self._end, sum(told[rank][1] for rank in near)), near[0]
+        made = _new_file(size, 2 * self._end) if own_rank() == owner else None
+        address = gather(None if made is None else (f"/proc/{os.getpid()}/fd/{made}", _identity(made)))[owner]
+        descriptor = _open(*address) if made is None else made
+        if descriptor is None:
+            descriptor, owner = _new_file(needed, 2 * self._end), own_rank()
+        self._descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor)
+        self.owners: list[int] = gather(owner)
+
+    def region(self, name: str) -> Region:
+        """Maps one region."""
+        start, size = self._places[name]
+        return Region(self, self._descriptor, start, size, marks=self._end + start)
+
+
+class Region:
+    """A part of an `Inbox`, with the interface ``SharedBytes``. A byte at ``marks`` says that a range is filled."""
+
+    def __init__(self, inbox: Inbox, descriptor: int, start: int, size: int, marks: int) -> None:
+        self._inbox, self._descriptor, self._start, self._marks = inbox, descriptor, start, marks
+        self.writable = _map(descriptor, start, size, mmap.MAP_SHARED)
+        self.readable = _map(descriptor, start, size, mmap.MAP_PRIVATE)
+
+    def claim(self, start: int, size: int, *, waits: bool) -> bool:
+        """Returns whether this process has to fill a range. ``waits`` is whether to wait for another one's claim."""
+        try:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB), 1, self._marks + start)
+        except (BlockingIOError, PermissionError):
+            return False
+        if any(os.pread(self._descriptor, 1, self._marks + start)):
+            self.release(start, is_filled=False)
+            return False
+        self.allocate(start, size)
+        return True
+
+    def allocate(self, start: int, size: int) -> None:
+        """Raises an OSError if there is no room for a range. A write to `writable` would get SIGBUS instead."""
+        os.posix_fallocate(self._descriptor, self._start + start, size)
+
+    def release(self, start: int, *, is_filled: bool) -> None:
+        """Ends the claim on the range at ``start``."""
+        if is_filled:
+            os.pwrite(self._descriptor, b"\1", self._marks + start)
+        fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, self._marks + start)
+
+
+def _new_file(needed: int, size: int) -> int:
+    """Creates a sparse file of ``size`` bytes, of which ``needed`` will be written."""
+    descriptor = None
+    if needed > max(NEGLIGIBLE, allowance(0, free_bytes(), SNAPSHOT_MEGABYTES.read())):
+        with contextlib.suppress(OSError):
+            if shutil.disk_usage(tempfile.gettempdir()).free > 1.1 * needed:
+                with tempfile.TemporaryFile() as file:
+                    descriptor = os.dup(file.fileno())
+    descriptor = memfd_create("seamark-inbox") if descriptor is None else descriptor
+    os.ftruncate(descriptor, size + mmap.PAGESIZE)
+    return descriptor
+
+
+def _identity(file: int | str) -> tuple[int, int]:
+    status = os.stat(file)
+    return status.st_dev, status.st_ino
+
+
+def _open(path: str, identity: tuple[int, int]) -> int | None:
+    """Opens another rank's file. Returns None if that rank is in another container, where its pid means nothing."""
+    with contextlib.suppress(OSError):
+        if _identity(path) == identity:
+            return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    return None
+
+
+def _map(descriptor: int, start: int, size: int, kind: int) -> memoryview:
+    """Maps a file. Python's own mapping would keep a descriptor, by which a forked process would hold the file."""
+    mapping = mmap.mmap(-1, size or 1, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    _map_over(mapping, kind, descriptor, start)
+    _mappings.add(mapping)
+    return memoryview(mapping)[:size]
+
+
+def _map_over(mapping: mmap.mmap, kind: int, descriptor: int, start: int) -> None:
+    address, flags = ctypes.addressof(ctypes.c_char.from_buffer(mapping)), kind | _MAP_FIXED | _MAP_NORESERVE
+    if _mmap(address, len(mapping), mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, start) != address:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _let_go() -> None:
+    for mapping in _mappings:
+        _map_over(mapping, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+
+
+# DataLoader workers that start during a resume would keep the file for as long as they live.
+os.register_at_fork(after_in_child=_let_go)

@@ -1,0 +1,134 @@
+"""Keeps a rank's staging buffers within the room that ``host_plan`` gives them, as the state and the memory change."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from seamark._storage.host_plan import FULL, MOST_SLOTS, Need, Room, room_for
+from seamark._storage.memory.budget import LONGEST_LOOK, MemoryBudget, seconds_to_next_look
+from seamark._storage.memory.packing import Arrangement
+from seamark._storage.memory.sharing import Role, TensorKey
+from seamark._storage.memory.slots import SPARE
+from seamark._torch.group import gather, own_rank
+
+FIRST_SNAPSHOTS = 3
+"""The snapshots after which it is known whether the script uses its gradients again."""
+MORE_ROOM = 1.2
+"""The factor by which a host's budget must grow before a lowered protection is planned again."""
+
+
+class Sizing:
+    """The number and the size of one rank's staging buffers.
+
+    Args:
+        budget: the memory budget of the rank's host.
+        host: the name of that host.
+        receivers: as for `room_for`.
+        useful: the buffers with which no snapshot of this run would ever wait.
+
+    Attributes:
+        room: what all ranks have agreed on; None before the first snapshot.
+        slots: the buffers that this rank may have. `give_way` lowers it before the ranks `agree` again.
+        size: the bytes that each buffer should hold.
+        is_first: whether `size` is that of an early snapshot, which may have gradients that later ones leave out.
+        keeps_growing: whether the state has outgrown its buffers several times.
+        must_not_wait: whether each step needs its snapshot.
+    """
+
+    def __init__(self, budget: MemoryBudget, host: str, receivers: Sequence[int], useful: int) -> None:
+        self._budget, self._host, self._receivers, self._useful = budget, host, receivers, useful
+        self.room: Room | None = None
+        self.size = self._count = self._growths = self._available = 0
+        self.is_first = self.keeps_growing = self.must_not_wait = self._is_outdated = False
+        self._need = self._agreed = Need(host, 0, 0)
+        self._wanted, self._looked_at = FULL, time.monotonic()
+        self.slots = 0
+
+    def measure(self, arrangement: Arrangement, roles: Mapping[TensorKey, Role]) -> None:
+        """Adjusts `size` to the next snapshot."""
+        usual = 0 if self.is_first else self.size
+        self._count += 1
+        self.is_first = self._count <= (FIRST_SNAPSHOTS if arrangement.gradient_bytes and not usual else 1)
+        if usual and arrangement.size > usual * (1 + SPARE / 2):
+            self._growths += 1
+            self.keeps_growing = self._growths > 1
+            usual = arrangement.size + (arrangement.size // 8 if self.keeps_growing else 0)
+        self.size = usual or arrangement.size
+        assumed_away = arrangement.gradient_bytes if self.is_first else 0
+        repeated = sum(key.size for key in arrangement.keys if key in roles and roles[key].first != own_rank())
+        is_free = self.must_not_wait or not arrangement.is_large
+        self._need = self._need._replace(
+            stored=self.size - assumed_away,
+            mirrored=max(0, arrangement.mirrored - assumed_away),
+            original=arrangement.state_bytes - repeated,
+            slots=self._useful if is_free else min(self._wanted, self._useful),
+        )
+        is_as_agreed = self._need.stored <= self._agreed.stored * (1 + SPARE / 2)
+        is_as_agreed &= self._need.mirrored <= self._agreed.mirrored + self._need.stored * SPARE
+        self._is_outdated |= not is_as_agreed
+
+    @property
+    def fits(self) -> bool:
+        """Whether buffers of `size` bytes stay within the budget."""
+        room = self.room
+        return room is not None and self.slots > 0 and self.size <= self._agreed.stored * (room.headroom + SPARE)
+
+    def agree(self, group: Any) -> Room:
+        """Asks the rule, with the needs of all ranks. Collective."""
+        # The script's memory swings, so only pressure lowers the budget again.
+        self._available = max(self._available, self._budget.available())
+        most, cause = self._budget.concession[:2]
+        if most is None or most >= self._available:
+            most, cause = self._available, ""
+        self._is_outdated = False
+        self._agreed = self._need = self._need._replace(allowed=most, cause=cause)
+        self.room = room_for(gather(self._agreed, group), self._receivers)
+        self.slots = self.room.slots
+        return self.room
+
+    def is_outdated(self) -> bool:
+        """Returns whether the ranks have to `agree` again, because the state or the memory for it has changed."""
+        if self.room and self.room.warning and time.monotonic() > self._looked_at + LONGEST_LOOK:
+            self._looked_at = time.monotonic()
+            self._is_outdated |= self._budget.available() > MORE_ROOM * self._available
+        return self._is_outdated and self.room is not None
+
+    def want_another(self) -> bool:
+        """Notes that a snapshot has waited long for a buffer. Returns whether to `agree` on another one."""
+        if self.room is None or self.room.slots < self._wanted or self._wanted == MOST_SLOTS:
+            return False
+        self._wanted += 1
+        self._need = self._need._replace(slots=max(self._need.slots, min(self._wanted, self._useful)))
+        return True
+
+    def give_way(self, left: int, cause: str) -> None:
+        """Lowers the host's budget for the rest of the run, because this rank can have only ``left`` buffers."""
+        if self.room and self.room.slots:
+            self.slots = min(left, self.slots, self.room.slots - 1)
+            part = (self.slots + 0.5) / self.room.slots
+            with contextlib.suppress(OSError):
+                self._budget.lower(int(part * self.room.taken[self._host]), cause)
+            self._is_outdated = True
+
+
+def watch_memory(budget: MemoryBudget, give_back: Callable[[], None]) -> None:
+    """Starts a thread that calls the method ``give_back`` while the host is short of memory, until its object is freed.
+
+    The ranks can't wait for their next vote, because a script's peak often comes in a long evaluation.
+    """
+    method, has_ended = weakref.WeakMethod(give_back), threading.Event()
+    weakref.finalize(give_back.__self__, has_ended.set)  # type: ignore[attr-defined]
+
+    def watch() -> None:
+        margin = 0.0
+        with contextlib.suppress(OSError):
+            while not has_ended.wait(seconds_to_next_look(margin)):
+                if (margin := budget.margin()) < 0:
+                    (method() or bool)()
+
+    threading.Thread(target=watch, name="seamark-memory", daemon=True).start()
