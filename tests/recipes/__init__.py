@@ -6,4 +6,6 @@ or on empty ``machines``. ``trial`` judges the result and reduces a failing reci
 
 For a directory in use, ``in_use`` draws the choices and ``jobs_in_use`` runs the jobs: ``others`` act in ``pauses`` of
 the training, on the ``disks`` of ``sites``. ``uploads`` searches what is stored, and ``ownership`` judges the notes.
+
+``full_host`` draws a host with little memory or a slow disk, and ``probe`` has the script's side of its mocks.
 """

@@ -135,9 +135,18 @@ ACTIVITIES = {name: values.split() for name, values in _ACTIVITIES.items()}
 _NEXT_JOBS = "usual kept moved copied linked emptied removed renamed returned"
 IN_USE = ACTIVITIES | {"next_job": _NEXT_JOBS.split(), "hosts": ["one", "two"]}
 """The choices that only in_use.py draws. With ``next_job=usual``, ``machines`` alone says where the next job runs."""
+_FULL_HOST = {
+    "room": "default 0.5 1.2 2.2 many",
+    "disk": "fast slow",
+    "save_every": "default 0.5 1.5",
+    "killed_write": "no yes",
+    "peak": "no late",
+}
+FULL_HOST = {name: values.split() for name, values in _FULL_HOST.items()}
+"""The choices that only full_host.py draws. Each makes the state large, and ``room`` is in copies of that."""
 PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
 """What the writers of a format need beyond the extra ``dev``."""
-_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS | IN_USE
+_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS | IN_USE | FULL_HOST
 CHOICES = _OF_ALL_TRAINERS | {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
@@ -175,6 +184,10 @@ _CONFLICTS = {
     "trainer=lightning": "next_job=moved next_job=copied next_job=linked",
     # Each host has its own disk, so rank 1 can't load what rank 0 has saved.
     "hosts": "parallelism=no device=gpu checkpoints=resumed",
+    # The kill comes in the fsync of a periodic checkpoint.
+    "killed_write": "save_every=default machines=bucket",
+    # There is one mock container, and it would count the memory of simulated GPUs.
+    "peak": "hosts device",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -234,6 +247,10 @@ def has_host_names(recipe: Recipe) -> bool:
     return recipe["hosts"] == "two" or recipe["next_job"] in ("renamed", "returned")
 
 
+def is_full_host(recipe: Recipe) -> bool:
+    return any(recipe[name] != PLAIN[name] for name in FULL_HOST)
+
+
 def packages_for(recipe: Recipe) -> set[str]:
     return {package for kind, package in PACKAGES.items() if any(kind in writer for writer in writers_in(recipe))}
 
@@ -252,7 +269,8 @@ def described(recipe: Recipe) -> str:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    chosen = [each for each in chosen if each[0] != "second_optimizer" and each[0] not in OUTPUTS | IN_USE]
+    left_out = {"second_optimizer", *OUTPUTS, *IN_USE, *FULL_HOST}
+    chosen = [each for each in chosen if each[0] not in left_out]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 
 

@@ -22,6 +22,7 @@ class Host(NamedTuple):
         name: its host name. If it is empty, the host has this machine's name, and no namespaces.
         disk: the directory that a host with a name sees at ``work``.
         addresses: the ``/etc/hosts`` of a host with a name.
+        container: the words that run a command in its mock container, if it has one.
     """
 
     work: Path
@@ -29,6 +30,7 @@ class Host(NamedTuple):
     name: str = ""
     disk: Path | None = None
     addresses: Path | None = None
+    container: tuple[str, ...] = ()
 
     @property
     def setup(self) -> list[str]:
@@ -40,7 +42,7 @@ class Host(NamedTuple):
     @property
     def prefix(self) -> list[str]:
         """The words that run a command on this host."""
-        return [*UNSHARE, *self.setup] if self.name else []
+        return [*self.container, *UNSHARE, *self.setup] if self.name else [*self.container]
 
 
 def can_have_names() -> bool:

@@ -4,6 +4,8 @@ A trial puts it into a ``site-packages`` directory, so that Seamark does not tak
 counts are in files, which outlive the process.
 """
 
+import contextlib
+import gc
 import json
 import os
 import signal
@@ -19,6 +21,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 RECORDS, RANK = Path("../records").absolute(), int(os.environ.get("RANK", "0"))
 UPDATE = "{:8} {:08x}\n"
 """The record of an update: the process, and a checksum of the weights. Its fixed length makes counting cheap."""
+LARGE = 256 << 10
+"""The bytes from which a tensor or a file counts as a part of a large state."""
+SNAPSHOT_UPDATES, SNAPSHOT_SECONDS = 10, 2.0
+"""A process that has trained for so many updates and so long has had the time to take a snapshot."""
+CGROUP = Path("/sys/fs/cgroup")
+_update_times = []
 
 
 def _append(name, text):
@@ -39,11 +47,109 @@ def _after_update(optimizer, *_):
     weights = (getattr(weight, "_local_tensor", weight) for weight in optimizer.param_groups[0]["params"])
     checksum = zlib.crc32(b"".join(weight.detach().cpu().numpy().tobytes() for weight in weights))
     _append("updates", UPDATE.format(os.getpid(), checksum))
+    if (RECORDS / "measures-state").exists():
+        _append("state-bytes", "{} {}\n".format(*_state_bytes()))
+    if not _update_times:
+        _record_source()
+    _update_times.append(time.monotonic())
     pause = RECORDS / f"pause-{_updates()}"
     while RANK == 0 and pause.exists():
         time.sleep(0.01)
     if (pace := RECORDS / "pace").exists():
         time.sleep(float(pace.read_text()))
+
+
+def _state_bytes():
+    """The bytes of the large tensors that this process has now: without the gradients, and of these alone."""
+    gc.collect()
+    tensors = [each for each in gc.get_objects() if issubclass(type(each), torch.Tensor)]
+    gradients = _storages(each.grad for each in tensors if each.is_leaf and each.grad is not None)
+    others = [size for address, size in _storages(tensors).items() if address not in gradients]
+    return sum(others), sum(gradients.values())
+
+
+def _storages(tensors):
+    """By its address, the size of each large storage. The tensors that the compiler traces with have none."""
+    local = (getattr(tensor, "_local_tensor", tensor) for tensor in tensors)
+    real = (each for each in local if type(each) in (torch.Tensor, torch.nn.Parameter) and not each.is_meta)
+    storages = (each.untyped_storage() for each in real if not each.is_sparse)
+    return {storage.data_ptr(): storage.nbytes() for storage in storages if storage.nbytes() >= LARGE}
+
+
+def _record_source():
+    """Records where the state has come from, if the last process was killed when it had a snapshot."""
+    if RANK == 0 and (mark := RECORDS / "had-snapshot").exists():
+        from seamark._worker.calls.running_calls import current_call
+
+        mark.unlink()
+        _append("sources", f"{current_call().state_source}\n")
+
+
+def _has_had_time_for_snapshot():
+    return len(_update_times) >= SNAPSHOT_UPDATES and _update_times[-1] - _update_times[0] >= SNAPSHOT_SECONDS
+
+
+def use_memory(step):
+    """In a mock container, sets the limit in the first step, and allocates nearly all of it in a late one."""
+    _append("steps", f"{step}\n")
+    if RANK or not (plan := RECORDS / "peak").exists():
+        return
+    late_step, size, headroom = map(int, plan.read_text().split())
+    # The limit follows the script's own growth, so that the peak always fits without snapshots.
+    if step == late_step or (CGROUP / "memory.max").read_text() == "max\n":
+        _set_limit(headroom)
+    if step == late_step:
+        block = b"." * size
+        # The mock kills instead of reporting a use above the limit.
+        while _number_in("memory.max") - _number_in("memory.current") > headroom - len(block) // 2:
+            time.sleep(0.01)
+        time.sleep(0.3)
+
+
+def _number_in(name):
+    return int((CGROUP / name).read_text())
+
+
+def _set_limit(headroom):
+    request = CGROUP / "mock.headroom"
+    file = os.open(request, os.O_WRONLY | os.O_CREAT)
+    os.write(file, b"%d" % headroom)
+    os.close(file)
+    while request.exists():
+        time.sleep(0.01)
+
+
+def _mock_disk():
+    """Lets the fsync of a large file take its time at the trial's rate, and kills one rank in its second one."""
+    fsync = os.fsync
+    rate = RECORDS / "disk-rate"
+
+    def mock_fsync(file):
+        size = os.fstat(file if isinstance(file, int) else file.fileno()).st_size
+        if size >= LARGE:
+            if rate.exists():
+                time.sleep(size / float(rate.read_text()))
+            if _append("writes", ".") == 2:
+                _kill_write()
+        fsync(file)
+
+    os.fsync = mock_fsync
+
+
+def _kill_write():
+    from seamark import preemption
+
+    if not preemption.has_sigterm():
+        with contextlib.suppress(FileNotFoundError):
+            (RECORDS / "kills-write").unlink()
+            _append("killed-writes", "kill\n")
+            _kill()
+
+
+def _kill():
+    if _has_had_time_for_snapshot():
+        os.close(os.open(RECORDS / "had-snapshot", os.O_CREAT))
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def visit(line):
@@ -57,7 +163,7 @@ def fail(number, kind, *, rank, visit):
         return
     _append("failures", f"{number}\n")
     if kind == "kill":
-        os.kill(os.getpid(), signal.SIGKILL)
+        _kill()
     if kind == "vanish":
         os.mknod(RECORDS / "vanish")
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -100,7 +206,9 @@ def digests(value, path=""):
         return {path: repr(value.tolist())}
     if isinstance(value, torch.Tensor):
         own = getattr(value, "_local_tensor", value).detach()
-        return {path: f"{own.dtype} {zlib.crc32(repr(own.tolist()).encode()):08x}"}
+        is_large = not own.is_sparse and own.nbytes >= LARGE
+        data = own.cpu().flatten().view(torch.uint8).numpy() if is_large else repr(own.tolist()).encode()
+        return {path: f"{own.dtype} {zlib.crc32(data):08x}"}
     return {path: repr(value)}
 
 
@@ -119,3 +227,5 @@ def begin():
         torch.manual_seed(int(seed.read_text()))
     _append("seeds", f"{torch.initial_seed()}\n")
     register_optimizer_step_post_hook(_after_update)
+    if (RECORDS / "disk-rate").exists() or (RECORDS / "kills-write").exists():
+        _mock_disk()

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from recipes import made_up_secrets
+from recipes import full_host, made_up_secrets
 from recipes.choices import Recipe
 from recipes.hosts import Host
 from seamark._base.environment import CHECKPOINT_DIR
@@ -76,25 +76,28 @@ class Runners:
         return self._fork(recipe, Host(home / "work", {}), {}, resumes=False)
 
     def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
-        """With ``checkpoint_dir``, the job has daemons of its own."""
+        """With ``checkpoint_dir`` or in a container, the job has daemons of its own."""
         try:
-            if self._cluster:
-                return self._submit(home, recipe, checkpoint_dir, hosts)
-            (host,) = hosts
-            return self._fork(recipe, host, {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}, resumes=True)
+            with full_host.equipped(home, recipe, hosts) as equipped:
+                if self._cluster:
+                    return self._submit(home, recipe, checkpoint_dir, equipped)
+                (host,) = equipped
+                variables = {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}
+                return self._fork(recipe, host, variables, resumes=True)
         finally:
-            for request in ("sigterm", "vanish"):
+            for request in ("sigterm", "vanish", "had-snapshot"):
                 (home / "records" / request).unlink(missing_ok=True)
 
     def _submit(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
-        options = ["--standalone"] if checkpoint_dir and len(hosts) == 1 else []
+        has_own_daemons = bool(checkpoint_dir or hosts[0].container)
+        options = ["--standalone"] if has_own_daemons and len(hosts) == 1 else []
         options += ["--checkpoint-dir", checkpoint_dir] if checkpoint_dir else []
         options += ["--nproc-per-node", str(ranks_of(recipe) // len(hosts)), "--auto-resume"]
         # One import for all processes of the job, where the default has one for each rank and each standby.
         modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
         options += ["--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}"]
         path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
-        usual = os.environ | self._variables if checkpoint_dir else self._cluster.env
+        usual = os.environ | self._variables if has_own_daemons else self._cluster.env
         more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "quiet": False}
         with ExitStack() as stack:
             terminal = stack.enter_context((home / "terminal").open("a"))
@@ -111,6 +114,7 @@ class Runners:
                 terminal.writelines(run.text() for run in runs)
 
     def _fork(self, recipe: Recipe, host: Host, variables: dict[str, str], *, resumes: bool) -> int:
+        assert not host.container, "a job without daemons can't run in a container"
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
             connection.connect(self._fork_server(recipe["device"], recipe["trainer"]))
             variables = variables | _secrets_of(recipe) | host.variables

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import jinja2
 
-from recipes.choices import SCHEDULERS, Recipe
+from recipes.choices import SCHEDULERS, Recipe, is_full_host
 from recipes.made_up_secrets import PEM_BODY
 
 TEMPLATES = jinja2.Environment(
@@ -27,7 +27,7 @@ def script_of(recipe: Recipe) -> str:
     if recipe["rollback"] == "long":
         arguments = arguments.replace("total_steps=150", "total_steps=300")
     template = TEMPLATES.get_template(f"{values['trainer'] or 'loop'}.py.jinja")
-    text = template.render(values, scheduler_arguments=arguments, pem_body=PEM_BODY)
+    text = template.render(values, scheduler_arguments=arguments, pem_body=PEM_BODY, is_large=is_full_host(recipe))
     text = text.replace("$", "self." if recipe["structure"] == "class" else "")
     lines = "".join(f"{line}\n" for line in text.splitlines() if line.strip())
     return re.sub(r"^(?=class |( {4})?def |# )", "\n", lines, flags=re.MULTILINE)

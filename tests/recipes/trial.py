@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes import machines, probe
-from recipes.choices import PLAIN, Recipe, is_valid, writers_in
+from recipes import full_host, machines, probe
+from recipes.choices import PLAIN, Recipe, is_full_host, is_valid, writers_in
 from recipes.in_use import is_in_use
 from recipes.jobs_in_use import JobsInUse
 from recipes.ownership import Ownership, is_about_ownership
@@ -75,17 +75,26 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
     visited = with_calls(script, {line: f"probe.visit({line})" for line in statements(script)})
     shutil.rmtree(job, ignore_errors=True)
     _prepare(plain, recipe, visited)
+    if is_full_host(recipe):
+        (plain / "records/measures-state").touch()
     if runners.run_plainly(plain, recipe):
         return Verdict("the reference fails", _last_error(plain))
     _prepare(job, recipe, with_calls(script, failures := _planned_failures(script, plain, recipe, seed)))
     if recipe["rollback"] == "long":
         share = random.Random(f"{seed} slow").uniform(0, 0.15)
         (job / "records/slow-from").write_text(str(int(share * len(_records(plain, "updates-0")))))
-    if machines.vanishes(recipe):
+    if is_full_host(recipe):
+        state = full_host.state_of_host(recipe, _records(plain, "state-bytes-0"))
+        steps = max(map(int, _records(plain, "steps-0")))
+        full_host.prepare(job / "records", recipe, state, steps)
+    if machines.vanishes(recipe) or is_full_host(recipe):
         (job / "records/pace").write_text(str(machines.TRAINING_SECONDS / len(_records(plain, "updates-0"))))
     code, of_others, harm = _run_in_use(runners, job, recipe, seed) if is_in_use(recipe) else _run(runners, job, recipe)
     if harm:
         return harm
+    # What a run has learned about its memory can be lost with a machine.
+    if (kills := len(_records(job, "oom-kills"))) > 1 + _failure_kinds(recipe).count("vanish"):
+        return Verdict("killed for memory", f"{kills} times")
     if recipe["split"] == "unseeded":
         _prepare(plain, recipe, visited)
         for rank in range(ranks_of(recipe)):
@@ -236,6 +245,8 @@ def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[s
         yield Verdict("other result", f"{names[0]} and {len(names) - 1} more")
     reference = tree_of(plain)
     notes = _warnings(job) - _warnings(plain)
+    of_host = {note for note in notes if full_host.is_justified(note, recipe)}
+    notes -= of_host
     may_keep_versions = machines.vanishes(recipe) and recipe["next_job"] != "usual"
     ownership = Ownership(reference, of_others, may_keep_versions=may_keep_versions)
     wanted = ownership.tree_of_run(reference, ())
@@ -260,11 +271,18 @@ def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[s
     # A job that starts from scratch after each failure has the right result too.
     failures, starts = len(_records(job, "failures-*")), len(_records(job, "seeds-0"))
     repeated = len(_records(job, "updates-0")) - len(_records(plain, "updates-0"))
+    failures += len(_records(job, "oom-kills")) + len(_records(job, "killed-writes-*"))
     if starts > 1 + failures:
         yield Verdict("further restart", _last_error(job))
-    keeps_each_step = recipe["snapshots"] == "frequent" and not machines.vanishes(recipe)
+    keeps_each_step = recipe["snapshots"] == "frequent" and not machines.vanishes(recipe) and not is_full_host(recipe)
     if keeps_each_step and repeated > 3 * failures * (1 if recipe["optimizers"] == "one" else 2):
         yield Verdict("lost progress", f"{repeated} updates were repeated")
+    # A later training may not have had a snapshot yet.
+    expects_memory = is_full_host(recipe) and full_host.has_two_copies(recipe) and recipe["stages"] != "in_turn"
+    if expects_memory and (sources := set(_records(job, "sources-0")) - {"memory"}):
+        yield Verdict("not from memory", f"after a kill, the source of the state was {min(sources)!r}")
+    if of_host:
+        yield Verdict("documented limit", min(of_host))
 
 
 def _records(home: Path, pattern: str) -> list[str]:
