@@ -266,7 +266,7 @@ def test_the_training_stream_gets_few_launches_and_reads_the_state_once() -> Non
     assert counted.read == sum(tensor.nbytes for tensor in tensors)
 
 
-def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog, monkeypatch) -> None:
+def test_a_refusal_to_pin_fails_no_kernel_of_the_script(monkeypatch) -> None:
     def twice(*arguments, original=slots._call_cuda):
         # CUDA refuses memory that is pinned already.
         refusal = original(*arguments) or original(*arguments)
@@ -278,7 +278,43 @@ def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog, mon
         copier = Copier([torch.ones(5000, device="cuda")])
     (content,) = copier.begin().finish().contents
     assert matches(copier.data(0), content)
-    assert "can't pin the memory of the snapshots" in caplog.text
+
+
+def test_snapshots_give_their_pins_back_before_the_script_lacks_any(memory, caplog, monkeypatch) -> None:
+    """A mock of a driver that pins two and a half copies of the state."""
+    pinned, limit = {}, 2.5 * 3 * 4 * 1300 * 1300
+
+    def limited(gpu, function, address, *rest, original=slots._call_cuda):
+        if function == "cudaHostUnregister":
+            del pinned[address]
+        elif sum(pinned.values()) + rest[0] > limit:
+            return "out of memory"
+        else:
+            pinned[address] = rest[0]
+        return original(gpu, function, address, *rest)
+
+    monkeypatch.setattr(slots, "_call_cuda", limited)
+    new_process()
+    model = torch.nn.Linear(1300, 1300, bias=False).cuda()
+    optimizer = torch.optim.AdamW(model.parameters())
+    for step in (state := seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)).steps(6):
+        model(torch.ones(1300, device="cuda")).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        state._run.snapshots.last_vote()
+        assert step < 1 or state._run.snapshots.confirmed_step == step
+    assert not pinned
+    assert caplog.text.count("leaves all pinned memory to the script") == 1
+
+
+def test_a_copy_succeeds_without_pinned_memory_for_its_checksums(monkeypatch) -> None:
+    def refuse(*_, **__):
+        raise RuntimeError("CUDA error: out of memory")
+
+    monkeypatch.setattr(copying._FromGpu, "_read", refuse)
+    copier = Copier([torch.rand(5000, device="cuda")])
+    (content,) = copier.begin().finish().contents
+    assert matches(copier.data(0), content)
 
 
 ON_THE_SECOND_GPU = """

@@ -27,6 +27,8 @@ def new_job(location, *steps, kept=3):
     """The storage of a job that has saved these steps."""
     (directory := open_directory(location, kept)).lock(secrets.token_hex(4), is_checked=False, is_new=True)
     storage = DiskStorage(directory, Call(), [()], None)
+    # It divides only a large state.
+    storage.may_divide = True
     for step in steps:
         assert storage.write(step, state_at(step)) == ""
     return storage
@@ -39,13 +41,19 @@ def steps(location):
 def cut_off(location, step):
     store = (directory := open_directory(location)).store
     uploads = (f"chunks/{each}/000000" for each in Archive(store).published() if each.step == step)
-    key = next(uploads) if directory.has_manifests else f"step_{step:08d}.pt"
+    shares = [f"{name}/rank-0.share" for name in store.listing().folders if name.startswith(f"step_{step:08d}_")]
+    key = next(uploads) if directory.has_manifests else next(iter(shares), f"step_{step:08d}.pt")
     store.put(key, store.get(key)[:-100])
 
 
 class Suite:
+    @pytest.fixture(autouse=True, params=["plain", "divided"])
+    def _format(self, request, monkeypatch):
+        if request.param == "divided":
+            monkeypatch.setattr("seamark._storage.memory.packing.LARGE_STATE", 0)
+
     def test_a_later_job_reads_the_newest_step(self, location):
-        storage, state = new_job(location), state_at(10, 1_500_000)
+        storage, state = new_job(location), state_at(10, 1_200_000)
         assert storage.read(dict) is None
         assert storage.write(9, state_at(9)) == storage.write(10, state) == ""
         found = new_job(location).read(dict)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import host_plans
 from support.checkout import ROOT
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -44,3 +45,7 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
     search = ["grep", "-rIoE", r"\bdocs/[a-z/-]+\.md", *tops]
     named = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     assert [line for line in named if not (ROOT / line.rpartition(":")[2]).exists()] == []
+
+
+def test_the_table_of_host_plans_is_what_the_rule_computes() -> None:
+    assert host_plans.table() in (ROOT / "docs/train/snapshots.md").read_text()

@@ -61,6 +61,8 @@ class SavedSnapshot:
         self._path, self.description = path, None
         try:
             self.description = snapshot_files.description_in(path)
+            if self.description is None:
+                tell_user(f"{path} is cut off or damaged, and is not used")
         except OSError as error:
             tell_user(f"a file in {path.parent} can't be read, and is not used: {error.strerror}")
 
