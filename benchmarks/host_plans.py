@@ -1,4 +1,4 @@
-"""Prints the manual's table of host plans. It measures nothing: the costs come from the paper model of ``estimate.py``."""
+"""Prints the manual's table of host plans. Nothing is measured: the costs are those of ``estimate.py``."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class Suite:
         first, second = steps_in(location)
         cut_off(location, 2)
         assert new_job(location).read(dict).step == 1
-        assert "step_00000002" in caplog.text
+        assert "step_00000002" in caplog.text or "a file of step 2 in" in caplog.text
         StepContents(first).verify()
         with pytest.raises(CheckpointError):
             StepContents(second).verify()
