@@ -16,6 +16,8 @@ from support.container import Container
 
 ROOM, BLOCKED = "SEAMARK_SNAPSHOT_MEGABYTES", "of the time"
 """Each note about lowered protection or returned memory has the first text, and that about blocked time the second."""
+SLOWER = "slower since"
+"""Steps with a large state compute long enough for other jobs on this machine to slow them down."""
 MANY_COPIES = 10
 WRITE_SECONDS = 1.0
 """The time in which the slow disk writes the host's state."""
@@ -114,9 +116,11 @@ def has_two_copies(recipe: Recipe) -> bool:
 
 
 def is_justified(note: str, recipe: Recipe) -> bool:
-    """Whether this is a note about memory or blocked time for which the recipe's host gives a reason."""
+    """Whether this is a note about memory or time for which the recipe's host gives a reason."""
     if not is_full_host(recipe):
         return False
+    if note.startswith(SLOWER):
+        return True
     if ROOM in note:
         needs_four_copies = recipe["parallelism"] == "fsdp2" and recipe["hosts"] == "two"
         return not has_two_copies(recipe) or (needs_four_copies and recipe["room"] == "2.2")
