@@ -7,12 +7,9 @@ import itertools
 import os
 import re
 import secrets
-import socket
-import socketserver
 import statistics
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +21,7 @@ from rich.table import Table
 
 from harness.command import BenchmarkRun, json_option, names_option, work_dir_option, work_directory
 from harness.processes import end_descendants
+from harness.relay import Relay
 from harness.systems import TRAINING
 
 GB, SAVE_EVERY, WRITING_STEP, DEADLINE = 10**9, 3, 3, 1_800
@@ -36,33 +34,6 @@ ROWS = {
 }
 """The number of files, their bytes, and the bytes of the log. Without bytes, the files are copies of 1 kB."""
 COLUMNS = ("sent, kB", "step, ms", "step's CPU, ms", "job's CPU, ms")
-
-
-class Relay(socketserver.ThreadingTCPServer):
-    """Passes connections on to a service, and counts the bytes that it gets."""
-
-    daemon_threads, request_queue_size = True, 128
-
-    def __init__(self, service: tuple[str, int]) -> None:
-        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self.sent, self._service, self._lock = 0, service, threading.Lock()
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def finish_request(self, client: socket.socket, _address: object) -> None:
-        with socket.create_connection(self._service) as service:
-            (answers := threading.Thread(target=self._pass, args=(service, client, False), daemon=True)).start()
-            self._pass(client, service, True)
-            answers.join()
-
-    def _pass(self, source: socket.socket, target: socket.socket, counts: bool) -> None:
-        with contextlib.suppress(OSError):
-            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := source.recv(1 << 20):
-                with self._lock:
-                    self.sent += counts * len(data)
-                target.sendall(data)
-        with contextlib.suppress(OSError):
-            target.shutdown(socket.SHUT_WR)
 
 
 class Moment(NamedTuple):
