@@ -102,6 +102,8 @@ class Outputs:
         self.own_checkpoints: list[str] = []
         self.before_write: Callable[[str], object] = bool
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
+        self.skipped_points: list[Callable[[], object]] = []
+        """Each logs a point of the repeated setup code, in case the run turns out to have no state."""
         self._removed_later = [note for note in only(Note, earlier) if note.name == REMOVED_LATER]
         self._removed: set[str] = set()
         self._noted: set[object] = set()
@@ -147,6 +149,7 @@ class Outputs:
 
     def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
+        self.skipped_points = []
         self.writers.after_earlier_loop()
         self.logs.repeat_steps(saved.get("logs", {}))
         if is_custom_loop:
@@ -236,10 +239,15 @@ class Outputs:
 
     def start_over(self, *, is_protected: bool, is_custom_loop: bool) -> None:
         """Resets the logs. Call it when the replay has ended without a state, or in an unprotected loop."""
+        points = self.skipped_points
         self.end_replay()
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
         self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
+        for log_point in points if is_from_start else ():
+            # The script may have closed that writer.
+            with contextlib.suppress(OSError):
+                log_point()
         if is_protected and is_custom_loop:
             self.hide_files_of_steps()
         if self.own_checkpoints:
@@ -255,7 +263,7 @@ class Outputs:
 
     def end_replay(self) -> None:
         """Makes all outputs visible. A diverted file that is still open replaces the real one."""
-        self._existing = []
+        self._existing, self.skipped_points = [], []
         self.hidden.clear()
         while self._diverted:
             path, scratch, weak = self._diverted.pop()

@@ -17,7 +17,7 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
-from seamark._auto.phases import IN_LOOP, REPLAY
+from seamark._auto.phases import IN_LOOP, REPLAY, RunPhase
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import RESUME_STEP
@@ -194,6 +194,8 @@ def _patch_tensorboard(module: Any) -> None:
         if run and run.position.phase in REPLAY and run.has_state and event.HasField("summary"):
             directory = spelling.spelled(os.fspath(writer.get_logdir()))
             if decide(run.outputs, Operation.LOG_POINT, directory) is Action.SKIP:
+                if run.position.phase is RunPhase.REPEATED_SETUP:
+                    run.outputs.skipped_points.append(functools.partial(add, writer, event))
                 return
         add(writer, event)
 

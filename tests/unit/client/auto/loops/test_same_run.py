@@ -133,14 +133,15 @@ def test_a_log_that_has_lost_lines_is_not_said_to_have_them_twice(trial, tmp_pat
     assert "twice" not in read(out)
 
 
-def test_tensorboard_has_one_curve_for_each_tag(trial, tmp_path, script):
+@pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
+def test_tensorboard_has_one_curve_for_each_tag(trial, tmp_path, script, room):
     set_up = (
         "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter(); board.add_scalar('once', 1, 0)"
     )
     end = "board.add_scalar('epochs', total, epoch); board.flush(); torch.no_grad()(model[0])(torch.ones(4))"
     write(script, set_up, step="board.add_scalar('steps', total, 4 * epoch + step)", end=end)
     out = tmp_path / "out"
-    assert [trial(out, script, kill_at=18), trial(out, script)] == [KILLED, 0]
+    assert [trial(out, script, kill_at=18, variables=room), trial(out, script, variables=room)] == [KILLED, 0]
     (directory,) = out.glob("runs/*")
     events = EventAccumulator(str(directory)).Reload()
     for tag, count in {"once": 1, "epochs": 3, "steps": 12}.items():
