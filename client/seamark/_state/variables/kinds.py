@@ -294,6 +294,18 @@ def members(thing: Any, part: str) -> Iterable[Any]:
     return (attributes_of(thing) if part == ATTRIBUTES else contents(thing, part)).values()
 
 
+def each_member(thing: Any, part: str) -> Iterator[Any]:
+    """Iterates over the values in one part of ``thing``, without copying a container."""
+    found: Iterator[Any] = _plain_class(thing).__iter__(thing) if part == SEQUENCE else iter(members(thing, part))
+    return found
+
+
+def length(thing: Any, part: str) -> int:
+    """Returns the number of values in one part of ``thing``, without copying a container."""
+    found: int = _plain_class(thing).__len__(thing) if part in (ITEMS, SEQUENCE) else len(contents(thing, part))
+    return found
+
+
 def is_followed(thing: Any, part: str) -> bool:
     """Whether `members` returns a live view of this part."""
     return part in (ITEMS, ATTRIBUTES) or (part == SEQUENCE and type(thing) in CONTAINERS)
@@ -325,7 +337,12 @@ def replace(thing: Any, part: str, values: dict[Any, Any]) -> None:
 
 
 def _plain_class(container: object) -> Any:
-    return next(kind for kind in (OrderedDict, *CONTAINERS) if issubclass(type(container), kind))
+    return _plain_base(type(container))
+
+
+@_by_class
+def _plain_base(kind: type) -> type:
+    return next(base for base in (OrderedDict, *CONTAINERS) if issubclass(kind, base))
 
 
 def _dtypes() -> list[torch.dtype]:

@@ -25,6 +25,7 @@ from seamark._state.variables.constants import constants_at
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
+from seamark._state.variables.too_large import TooLargeValues
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.tensors import has_memory, is_sharded, local
 from seamark._worker.connection.notices import some, tell_user
@@ -70,6 +71,7 @@ class Variables:
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
+        self._too_large = TooLargeValues(baseline)
         self._named: set[str] = set()
         self._lost: list[str] = []
         self.has_whole_data_sets: Callable[[], bool] = bool
@@ -175,7 +177,7 @@ class Variables:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
         others = Others(is_kept, self._parameter_like, position_of)
-        writer = VariableWriter(baseline, others, room, room if self.has_whole_data_sets() else SMALL)
+        writer = VariableWriter(baseline, others, self._too_large, room, room if self.has_whole_data_sets() else SMALL)
         for scope, variables in baseline.variables().items():
             writer.add_variables(scope, variables)
         for holder in baseline.busy_holders(looks=looks):

@@ -47,6 +47,7 @@ from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Pa
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.leave_out import left_out
+from seamark._state.variables.too_large import TooLargeValues
 from seamark._state.variables.watches import LongWatch, Watch
 from seamark._torch import data_loader, gpu
 from seamark._torch.modules import INTERNALS, has_reducer
@@ -95,8 +96,11 @@ class VariableWriter:
         inputs: the paths of variables that refer to a new queue, pipe or input file.
     """
 
-    def __init__(self, baseline: Baseline, others: Others, room: Budget, of_data_sets: Budget = SMALL) -> None:
+    def __init__(
+        self, baseline: Baseline, others: Others, too_large: TooLargeValues, room: Budget, of_data_sets: Budget
+    ) -> None:
         self._baseline, self._others, self._room, self._of_data_sets = baseline, others, room, of_data_sets
+        self._too_large = too_large
         self._changes: list[tuple[Any, ...]] = []
         self._data: list[tuple[Path, Any]] = []
         self._nodes: list[Any] = []
@@ -136,8 +140,8 @@ class VariableWriter:
         node, part, thing = holder.node, holder.part, holder.node.get()
         if self._left_out.covers_path(node.path) or has_its_first_hooks(holder):
             return
-        room, items = self._of_data_sets if node.is_data_set else self._room, kinds.members(thing, part)
-        if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
+        room = self._of_data_sets if node.is_data_set else self._room
+        if part in (ITEMS, SEQUENCE) and kinds.length(thing, part) > max(LONG, len(holder.first)):
             self._add_whole(node.path, thing, part, room)
             return
         now = kinds.contents(thing, part)
@@ -219,11 +223,16 @@ class VariableWriter:
         if type(thing) in SCALARS:
             return thing
         self._path, (self._values, self._bytes), nodes, tensors = path, room, len(self._nodes), len(self._tensors)
+        # A path stands for a variable's value, and also for the contents of the object that it had in the baseline.
+        key = path, room, write == self.value
+        if self._too_large.skips(key, thing):
+            return self._left(thing, "is too large")
         try:
             written = write(thing)
         except (_TooLarge, RecursionError):
+            self._too_large.note(key, thing)
             del self._nodes[nodes:], self._tensors[tensors:]
-            self._written = {key: entry for key, entry in self._written.items() if entry[0] < nodes}
+            self._written = {number: entry for number, entry in self._written.items() if entry[0] < nodes}
             return self._left(thing, "is too large")
         if len(self._tensors) > tensors:
             self.sizes[path] = sum(tensor.nbytes for tensor in self._tensors[tensors:]), thing
@@ -280,6 +289,9 @@ class VariableWriter:
         return found if set(map(type, found)) <= SCALARS else [self.value(thing) for thing in found]
 
     def _part(self, thing: Any, part: str) -> tuple[list[Any] | None, list[Any]]:
+        # The copy of a long container would take longer than all the rest.
+        if part in (ITEMS, SEQUENCE) and kinds.length(thing, part) / 10 > self._values:
+            raise _TooLarge
         if part == SEQUENCE:
             return None, self._values_of(kinds.members(thing, part))
         found = kinds.contents(thing, part)
