@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Collection
 from typing import Any
 
@@ -43,7 +44,7 @@ class Start:
     def __init__(self, run: ScriptRun, optimizers: Collection[Any]) -> None:
         self.at, self.scopes = time.time(), Scopes()
         self.baseline = Baseline(self.scopes, deepspeed.loader_parts(), deepspeed.internals())
-        self._earlier = set(map(id, optimizers))
+        self._earlier = weakref.WeakValueDictionary({id(optimizer): optimizer for optimizer in optimizers})
         models = self._models()
         self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
@@ -63,6 +64,12 @@ class Start:
             return self.baseline.node_of(engine) is not None
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
+    def has_missed(self, optimizer: Any, state: TrackedState) -> bool:
+        """Whether ``optimizer`` existed when the loop started, but is neither among the variables nor in ``state``."""
+        if id(optimizer) not in self._earlier or self.baseline.node_of(optimizer):
+            return False
+        return not any(optimizer is found for _, found in state.state.optimizers())
+
     def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
         """Builds the run's tracked state. Raises `Unsupported` if the run cannot be snapshotted."""
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
@@ -81,8 +88,7 @@ class Start:
             problem = str(error)
         if problem:
             raise Unsupported(f"a part of its state can't be saved ({problem})")
-        is_known = self.baseline.node_of(optimizer) or any(optimizer is found for _, found in state.state.optimizers())
-        if id(optimizer) in self._earlier and not is_known:
+        if self.has_missed(optimizer, state):
             raise Unsupported(f"no variable of the script refers to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
@@ -109,7 +115,8 @@ class Start:
         # Of several wrappers around one model, the first is enough.
         for name in sorted(whole, key=lambda name: -len(tensors[name])):
             if not tensors[name] <= known:
-                models[name], known = whole[name], known | tensors[name]
+                models[name] = whole[name]
+                known |= tensors[name]
         # Each method has its own "self", so one model may have the name of another one's layer.
         paths = {path for name, model in models.items() for path, _ in model.named_modules(prefix=name) if path != name}
         return {name + "'" * (name in paths): model for name, model in models.items()}

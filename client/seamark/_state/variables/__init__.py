@@ -6,6 +6,7 @@ dataset therefore costs nothing, and a new process keeps its own files, devices 
 
 ``scopes`` reads and sets variables, and ``liveness`` excludes variables that are never read again. ``kinds`` classifies
 objects, and ``watches`` detects changes in large objects. ``writer`` serializes the changes and documents their format.
+``model_search`` finds the models that lie beyond the limits of the baseline's walk.
 ``reader`` applies them, using ``functions`` for closures, ``nodes`` for references, and ``first_use`` for objects that
 can't be restored whole. ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes,
 ``constants`` finds those that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds

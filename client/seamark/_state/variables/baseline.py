@@ -2,6 +2,8 @@
 
 Each object has a *path*: a scope name, followed by the part and key of each reference. The same path identifies the
 corresponding object in another process's baseline.
+
+The limits of the walk apply neither to models and optimizers, nor to the objects that lead to them.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from seamark._base.user_code import is_users_class, is_users_function, is_users_
 from seamark._state.megatron import DATA_PARALLEL, is_from
 from seamark._state.variables import kinds
 from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.model_search import MOST_FIELDS, ModelSearch, is_model_part
 from seamark._state.variables.scopes import Scopes, Variables
 from seamark._state.variables.watches import MOST_SMALL, DataWatch, LongWatch, Watches, is_small
 from seamark._torch.data_loader import PRIVATE_ITERATOR
@@ -31,9 +34,10 @@ from seamark._torch.modules import INTERNALS, STRUCTURE, SUBMODULES, has_reducer
 from seamark._torch.tensors import is_sharded
 
 LONG = 256
-"""The items of a longer container are not followed, unless they are up to `MOST_TENSORS` tensors or layers."""
+"""The items of a longer container are not followed, unless they are parts of models or up to `MOST_TENSORS` tensors."""
 MOST_TENSORS = 4_000
 MOST_OBJECTS = 50_000
+"""The maximum number of objects that the walk records outside of models and optimizers."""
 MOST_IN_LIBRARY = 500
 """The maximum number of objects inspected below a library object. Anything beyond is treated as library internals."""
 DEEPEST = 20
@@ -52,10 +56,11 @@ class Node:
         get: returns the object; None if the script has freed it.
         holders: the object's `Contents`, keyed by part.
         is_data_set: whether the object is a Dataset or is reached through a Dataset.
+        is_model_part: whether the object is a layer, a weight, an optimizer or the like.
         room: below an object of a library, a list with the number of objects that may still be opened there.
     """
 
-    __slots__ = ("_path", "_step", "depth", "get", "holders", "is_data_set", "parent", "room")
+    __slots__ = ("_path", "_step", "depth", "get", "holders", "is_data_set", "is_model_part", "parent", "room")
 
     def __init__(self, thing: Any, parent: Node | None, step: Path) -> None:
         self.get: Callable[[], Any] = lambda: thing
@@ -66,12 +71,29 @@ class Node:
         is_layer = issubclass(type(thing), nn.Module) or step[-1] == SUBMODULES
         self.depth: int = parent.depth + (not is_layer) if parent else 0
         self.is_data_set: bool = issubclass(type(thing), Dataset) or (parent is not None and parent.is_data_set)
+        self.is_model_part = is_model_part(thing)
+
+    @property
+    def is_of_model(self) -> bool:
+        """Whether the object is a part of a model or optimizer, or a direct member of one, such as a dict of layers."""
+        return self.is_model_part or (self.parent is not None and self.parent.is_model_part)
 
     @property
     def path(self) -> Path:
         """A shortest path from a scope to this object."""
         self._path = self._path or (*(self.parent.path if self.parent else ()), *self._step)
         return self._path
+
+    @property
+    def place(self) -> Path:
+        """Like `path`, but without the keys in containers whose items ``ModelSearch`` takes to be alike."""
+        node, keys = self, []
+        while node.parent is not None:
+            part, key = node._step
+            is_alike = part in (ITEMS, SEQUENCE) and len(node.parent.holders[part].first) > MOST_FIELDS
+            keys.append(None if is_alike else key)
+            node = node.parent
+        return (*node.path, *reversed(keys))
 
 
 class Contents:
@@ -147,10 +169,17 @@ class Baseline:
         self.roots: dict[str, Contents] = {}
         self.watches = Watches()
         self._by_attributes: dict[int, Node] = {}
-        self.left_out: list[Path] = []
+        self.left_out: dict[Path, None] = {}
         self._waiting: deque[Node] = deque()
+        self._unread: list[Node] = []
+        """The objects at which the walk has stopped, and below which nobody has looked for models yet."""
+        self._ways: Collection[int] = ()
+        """As ``ModelSearch.ways``, during the walk."""
+        self._counted = 0
         self._quiet: list[Contents] = []
         """The containers that have not changed so far. They are all checked in a single comparison."""
+        self._suspected: dict[Contents, None] = {}
+        """The containers that `busy_holders` has to count as busy from its next call on."""
         self._busy: list[Contents] = []
         self._small = 0
         self._has_freed: list[object] = []
@@ -198,6 +227,11 @@ class Baseline:
     # --- the walk ------------------------------------------------------------------------------------------
 
     def _walk(self) -> None:
+        self._follow_variables()
+        # This comes last, so that it changes no path. Stored states have these as the names of models.
+        self._find_further_models()
+
+    def _follow_variables(self) -> None:
         # Each function that is found may use further global variables.
         while self._add_roots(self._with_running_code()):
             self._follow()
@@ -205,6 +239,22 @@ class Baseline:
         unused = self.variables(also_unused=True).items()
         self._add_roots({scope: dict(filter(self._is_trained_model, found.items())) for scope, found in unused})
         self._follow()
+
+    def _find_further_models(self) -> None:
+        """Continues the walk beyond its limits, along the references that lead to a model or an optimizer."""
+        search = ModelSearch(self.node_of, self.is_closed, self._note_code_of)
+        self._ways = search.ways
+        while self._unread:
+            unread, self._unread = self._unread, []
+            for node in unread:
+                search.look_below(node.get(), node.place)
+            for node in unread:
+                if id(node.get()) in self._ways:
+                    self.left_out.pop(node.path, None)
+                    self._open(node, node.get())
+            self._follow()
+            self._follow_variables()
+        self._ways = ()
 
     def _with_running_code(self) -> dict[str, Variables]:
         self.scopes.note_running_code()
@@ -246,10 +296,19 @@ class Baseline:
                 continue
             if kind is Kind.DATA:
                 self._watch_data(node, thing)
-            elif node.depth > DEEPEST or len(self.nodes) > MOST_OBJECTS:
-                self.left_out.append(node.path)
-            elif _has_room(node, type(thing)):
+                continue
+            has_room = _has_room(node, type(thing))
+            if node.is_of_model or id(thing) in self._ways:
                 self._open(node, thing)
+            elif node.depth > DEEPEST or self._counted > MOST_OBJECTS:
+                self.left_out[node.path] = None
+                self._unread.append(node)
+            elif has_room:
+                before = len(self.nodes)
+                self._open(node, thing)
+                self._counted += len(self.nodes) - before
+            else:
+                self._unread.append(node)
 
     def _watch_data(self, node: Node, thing: Any) -> None:
         # A tensor with a weak reference can't be swapped, which torch does with those of models.
@@ -260,25 +319,46 @@ class Baseline:
         self.watches.all[id(thing)], node.get = watch, watch.get
 
     def _open(self, node: Node, thing: Any) -> None:
-        kind = type(thing)
+        """Records the parts of ``thing`` that are not recorded yet, and reaches their members."""
+        for part in kinds.parts_of(type(thing)):
+            if part in node.holders:
+                continue
+            if part in (ITEMS, SEQUENCE) and _is_long(kinds.members(thing, part), node):
+                self._open_long(node, thing, part)
+            else:
+                self._open_short(node, thing, part)
+        if not issubclass(type(thing), type) and (attributes := kinds.attributes_of(thing)):
+            self._by_attributes.setdefault(id(attributes), node)
+        self._note_code_of(thing)
+
+    def _open_short(self, node: Node, thing: Any, part: str) -> None:
+        first, ignored = kinds.contents(thing, part), self.ignored_keys(thing) if part == ATTRIBUTES else ()
+        node.holders[part] = holder = Contents(node, part, first, ignored)
+        holder.ids = list(map(id, first.values()))
+        for index, (key, value) in enumerate(first.items()):
+            if key not in ignored and type(value) not in SCALARS:
+                first[key] = self._reach(value, node, _step(part, key, index))
+        if kinds.can_change(type(thing), part):
+            (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
+
+    def _open_long(self, node: Node, thing: Any, part: str) -> None:
+        self.watches.all[id(thing)] = LongWatch(thing, part)
+        if id(thing) not in self._ways:
+            self._unread.append(node)
+            return
+        # The watch finds the changes. These contents only give a path to the items that lead to models.
+        first = kinds.contents(thing, part)
+        node.holders[part] = Contents(node, part, first)
+        for index, (key, value) in enumerate(first.items()):
+            if id(value) in self._ways:
+                first[key] = self._reach(value, node, _step(part, key, index))
+
+    def _note_code_of(self, thing: Any) -> None:
+        """Notes the script's functions and classes that ``thing`` stands for, whose code may use global variables."""
         if is_users_function(thing):
             self.scopes.note_code(thing.__code__, thing.__globals__)
-        for part in kinds.parts_of(kind):
-            if part in (ITEMS, SEQUENCE) and _is_long(kinds.members(thing, part), node):
-                self.watches.all[id(thing)] = LongWatch(thing, part)
-                continue
-            first, ignored = kinds.contents(thing, part), self.ignored_keys(thing) if part == ATTRIBUTES else ()
-            node.holders[part] = holder = Contents(node, part, first, ignored)
-            holder.ids = list(map(id, first.values()))
-            for index, (key, value) in enumerate(first.items()):
-                if key not in ignored and type(value) not in SCALARS:
-                    first[key] = self._reach(value, node, (part, key if type(key) in (str, int) else (index,)))
-            if kinds.can_change(kind, part):
-                (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
-        if not issubclass(kind, type):
-            if attributes := kinds.attributes_of(thing):
-                self._by_attributes.setdefault(id(attributes), node)
-            self._reach_classes(kind)
+        if type(thing) not in kinds.CONTAINERS and not issubclass(type(thing), type):
+            self._reach_classes(type(thing))
 
     def _reach_classes(self, kind: type) -> None:
         """Adds ``kind`` and its bases as roots if they are user classes.
@@ -373,13 +453,12 @@ class Baseline:
 
     def keep_an_eye_on(self, holder: Contents) -> None:
         """Marks ``holder`` as possibly changed, so that it is compared individually from now on."""
-        if holder in self._quiet:
-            self._quiet.remove(holder)
-            self._busy.append(holder)
-            self._list_quiet_members()
+        self._suspected[holder] = None
 
     def busy_holders(self, *, looks: bool) -> list[Contents]:
         """Returns the containers that may have changed. If ``looks`` is False, returns only those already known."""
+        if self._suspected:
+            self._move_suspected()
         if looks and (self._has_freed or self._ids != self._present_ids()):
             self._has_freed.clear()
             quiet, self._quiet = self._quiet, []
@@ -389,6 +468,14 @@ class Baseline:
                 (self._busy if holder.changed_keys(now) or holder.removed_keys(now) else self._quiet).append(holder)
             self._list_quiet_members()
         return self._busy
+
+    def _move_suspected(self) -> None:
+        """Makes the suspected containers busy, all at once, because a restore may change each layer of a model."""
+        quiet = set(self._quiet)
+        self._busy += [holder for holder in self._suspected if holder in quiet]
+        self._quiet = [holder for holder in self._quiet if holder not in self._suspected]
+        self._suspected.clear()
+        self._list_quiet_members()
 
     def _list_quiet_members(self) -> None:
         self._members = [kinds.members(holder.node.get(), holder.part) for holder in self._quiet]
@@ -422,8 +509,12 @@ def _is_special(name: str) -> bool:
     return name.startswith("__") or name == "_abc_impl"
 
 
+def _step(part: str, key: Any, index: int) -> Path:
+    return part, key if type(key) in (str, int) else (index,)
+
+
 def _is_long(items: Any, node: Node) -> bool:
-    if len(items) <= LONG:
+    if len(items) <= LONG or node.path[-1] in STRUCTURE or all(map(is_model_part, items)):
         return False
     is_of_models = issubclass(type(next(iter(items))), torch.Tensor | nn.Module) and not node.is_data_set
     return not is_of_models or len(items) > MOST_TENSORS
