@@ -43,4 +43,6 @@ def _limits(cgroups: Path, own: Path) -> Iterator[tuple[int, int]]:
                 limit, usage = (int((directory / name).read_text()) for name in files)
                 counts = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
                 cached = sum(int(counts[cache.format(kind)]) for kind in ("active", "inactive"))
+                # A data set of many files fills the kernel's caches of names.
+                cached += int(counts.get("slab_reclaimable", 0))
                 yield limit, limit - usage + cached

@@ -624,13 +624,14 @@ class TrainingRun:
             if self._disk.last_seconds and not self._memory.kept.writing:
                 self._pacing.write_seconds = self._disk.last_seconds
             plan = self._pacing.host_plan
-            is_soon = self._memory.has_lost_all or (self._saves_soon and self.saved_step == self.first_step)
+            is_soon = self._saves_soon and self.saved_step == self.first_step
             is_early = self._memory.has_room and self.snapshots.is_planned(self.step)
             interval = 0.0 if is_soon else plan.save_from if is_early else plan.save_every
             seconds = 0.0 if self._memory.kept.writing and interval else time.monotonic() - self._disk.ended
             self.snapshots.next_save_at = time.monotonic() - seconds + plan.save_every
-            is_due = own_rank() == 0 and self._save_is_due(self.step, seconds, interval)
-        return Vote(disk_is_due=is_due, leaves=has_got_sigterm(), in_doubt=_is_in_doubt())
+            is_due = self._save_is_due(self.step, seconds, interval)
+            is_due |= self._memory.has_lost_all and plan.save_every < math.inf
+        return Vote(disk_is_due=is_due and own_rank() == 0, leaves=has_got_sigterm(), in_doubt=_is_in_doubt())
 
     def _last_vote(self) -> Vote:
         own, self._unread = self._unread, None

@@ -54,17 +54,34 @@ class Inbox:
         size, owner = min(self._end, sum(told[rank][1] for rank in near)), near[0]
         made = _new_file(size, 2 * self._end) if own_rank() == owner else None
         address = gather(None if made is None else (f"/proc/{os.getpid()}/fd/{made}", _identity(made)))[owner]
-        descriptor = _open(*address) if made is None else made
-        if descriptor is None:
-            descriptor, owner = _new_file(needed, 2 * self._end), own_rank()
-        self._descriptor = descriptor
-        weakref.finalize(self, os.close, descriptor)
-        self.owners: list[int] = gather(owner)
+        self._descriptor = _open(*address) if address and made is None else made
+        if self._descriptor is not None:
+            weakref.finalize(self, os.close, self._descriptor)
+        self.owners: list[int] = gather(own_rank() if self._descriptor is None else owner)
 
-    def region(self, name: str) -> Region:
+    def region(self, name: str) -> Region | OwnRegion:
         """Maps one region."""
         start, size = self._places[name]
+        if self._descriptor is None:
+            return OwnRegion(size)
         return Region(self, self._descriptor, start, size, marks=self._end + start)
+
+
+class OwnRegion:
+    """Stands for a `Region` on a rank that can't use the host's file, and so fetches all that it needs itself."""
+
+    def __init__(self, size: int) -> None:
+        self.writable = self.readable = _map(-1, 0, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+    def claim(self, start: int, size: int, *, waits: bool) -> bool:
+        """Returns True, because no other process fills a range."""
+        return True
+
+    def allocate(self, start: int, size: int) -> None:
+        """Does nothing, because private memory needs no reservation."""
+
+    def release(self, start: int, *, is_filled: bool) -> None:
+        """Does nothing, because there is no claim."""
 
 
 class Region:
@@ -98,17 +115,21 @@ class Region:
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, self._marks + start)
 
 
-def _new_file(needed: int, size: int) -> int:
-    """Creates a sparse file of ``size`` bytes, of which ``needed`` will be written."""
-    descriptor = None
-    if needed > max(NEGLIGIBLE, allowance(0, free_bytes(), SNAPSHOT_MEGABYTES.read())):
-        with contextlib.suppress(OSError):
-            if shutil.disk_usage(tempfile.gettempdir()).free > 1.1 * needed:
-                with tempfile.TemporaryFile() as file:
-                    descriptor = os.dup(file.fileno())
-    descriptor = memfd_create("seamark-inbox") if descriptor is None else descriptor
+def _new_file(needed: int, size: int) -> int | None:
+    """Creates a sparse file of ``size`` bytes, of which ``needed`` will be written. Returns None if that fails."""
+    fits = needed <= max(NEGLIGIBLE, allowance(0, free_bytes(), SNAPSHOT_MEGABYTES.read()))
+    with contextlib.suppress(OSError):
+        if not fits and shutil.disk_usage(tempfile.gettempdir()).free > 1.1 * needed:
+            with tempfile.TemporaryFile() as file:
+                return _with_size(file.fileno(), size)
+    with contextlib.suppress(OSError), open(memfd_create("seamark-inbox"), "r+b") as file:
+        return _with_size(file.fileno(), size)
+    return None
+
+
+def _with_size(descriptor: int, size: int) -> int:
     os.ftruncate(descriptor, size + mmap.PAGESIZE)
-    return descriptor
+    return os.dup(descriptor)
 
 
 def _identity(file: int | str) -> tuple[int, int]:

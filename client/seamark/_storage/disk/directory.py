@@ -139,11 +139,13 @@ class Directory(StateDirectory):
             with contextlib.suppress(OSError):
                 self.drop(part, step)
 
-    def drop_unfinished(self, but: Version) -> None:
-        own = snapshot_files.folder_of(self.path, but, REGULAR)
-        for folder in snapshot_files.folders_in(self.path, [REGULAR]):
+    def drop_unfinished(self, begins: Version, complete: int | None) -> None:
+        own = snapshot_files.folder_of(self.path, begins, REGULAR)
+        for folder, step in snapshot_files.folders_in(self.path, [REGULAR]).items():
+            # A network file system may not show another host's files yet.
+            is_spared = folder == own or step == complete or folder.is_symlink()
             with contextlib.suppress(OSError):
-                if not (folder == own or folder.is_symlink() or snapshot_files.has_all_shares(folder)):
+                if not is_spared and not snapshot_files.has_all_shares(folder):
                     snapshot_files.remove_folder(folder)
 
     @contextlib.contextmanager

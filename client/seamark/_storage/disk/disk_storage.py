@@ -463,7 +463,7 @@ class DiskStorage(Storage):
 
         def write() -> str:
             if self._rank == 0:
-                directory.drop_unfinished(but=version)
+                directory.drop_unfinished(version, self._complete)
             write_within_room(
                 directory,
                 version.step,

@@ -145,8 +145,8 @@ class StateDirectory(abc.ABC):
     def drop_step(self, step: int) -> None:
         """Removes all files of ``step``, in any format."""
 
-    def drop_unfinished(self, but: Version) -> None:
-        """Removes the shares of the regular checkpoints that were not completed, except for the one that begins."""
+    def drop_unfinished(self, begins: Version, complete: int | None) -> None:
+        """Removes the regular checkpoints that lack a share, except for the new one and the step ``complete``."""
 
     def drop_other_parts(self, parts: Sequence[Shard], complete: int) -> None:
         """Removes parts saved with a different world size, once the current parts have enough checkpoints."""

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from seamark._base.environment import MEMORY_FD
+from seamark._base.environment import MEMORY_FD, SAVE_PERIODS
 from seamark._base.free_memory import free_bytes, total_bytes
 from seamark._base.job_settings import SAVE_TIMEOUT, SNAPSHOT_MEGABYTES
 from seamark._base.oom_kills import oom_kills
@@ -25,11 +25,10 @@ FASTEST_GROWTH = 10e9
 """The bytes per second by which a script's memory is assumed to grow at most."""
 SHORTEST_LOOK, LONGEST_LOOK = 0.05, 5.0
 """The limits of the seconds between two looks at the free memory."""
-SAVE_PERIODS = 10
-"""The multiple of the save timeout for which a restart waits for the snapshot to be saved."""
 
 KILLED = "the kernel has killed a process for lack of memory"
 SHORT = "the host was running out of memory"
+NO_MEMORY = "an allocation for a snapshot has failed"
 
 
 class Concession(NamedTuple):
@@ -81,6 +80,7 @@ class MemoryBudget:
 
     def __init__(self, memory: HostMemory) -> None:
         self._memory, self._area = memory, memory.whole().area("concession")
+        self._setting = SNAPSHOT_MEGABYTES.read()
 
     @property
     def concession(self) -> Concession:
@@ -89,11 +89,11 @@ class MemoryBudget:
 
     def available(self) -> int:
         """Returns the bytes that snapshots may take now, whatever they have given back."""
-        return allowance(self._memory.used_bytes(), free_bytes(), SNAPSHOT_MEGABYTES.read())
+        return allowance(self._memory.used_bytes(), free_bytes(), self._setting)
 
     def margin(self) -> float:
         """Returns the present `margin`."""
-        return margin(self._memory.used_bytes(), free_bytes(), SNAPSHOT_MEGABYTES.read())
+        return margin(self._memory.used_bytes(), free_bytes(), self._setting)
 
     def lower(self, most: int, cause: str) -> None:
         """Limits snapshots to ``most`` bytes for the rest of the run."""
@@ -108,7 +108,7 @@ class MemoryBudget:
 
     def resume(self, saved: Concession) -> None:
         """Repeats the concession of an earlier job, unless this one has more room."""
-        if saved.holds_for(total_bytes(), SNAPSHOT_MEGABYTES.read()):
+        if saved.holds_for(total_bytes(), self._setting):
             if saved.most is not None:
                 self.lower(saved.most, saved.cause)
             if not saved.pins:
@@ -116,7 +116,7 @@ class MemoryBudget:
 
     @contextlib.contextmanager
     def _changing(self) -> Iterator[dict[str, Any]]:
-        changes: dict[str, Any] = {"total": total_bytes(), "setting": SNAPSHOT_MEGABYTES.read()}
+        changes: dict[str, Any] = {"total": total_bytes(), "setting": self._setting}
         with self._area.locked():
             yield changes
             self._area.write_header(pickle.dumps(self.concession._replace(**changes)))
@@ -130,15 +130,17 @@ def give_way_after_kill(memory: HostMemory | None = None) -> None:
     """
     if (memory := memory or host_memory()) is None:
         return
-    memory, kills = memory.whole(), oom_kills()
+    memory = memory.whole()
     with contextlib.suppress(OSError), (counter := memory.area("kills for memory")).held():
+        kills = oom_kills()
+        known = int(counter.read_header() or kills)
         slots = [area for name, area in memory.areas().items() if f"/{SNAPSHOT}" in name]
-        if kills > int(counter.read_header() or kills) and sum(slot.allocated() for slot in slots) >= NEGLIGIBLE:
+        if kills > known and sum(slot.allocated() for slot in slots) >= NEGLIGIBLE:
             _save_snapshots(counter.fd)
             for slot in slots:
                 slot.free()
             MemoryBudget(memory).lower(0, KILLED)
-        counter.write_header(b"%d" % max(kills, int(counter.read_header() or 0)))
+        counter.write_header(b"%d" % max(kills, known))
 
 
 def _save_snapshots(descriptor: int) -> None:

@@ -181,8 +181,8 @@ def _copy_from_full_gpu(
 ) -> None:
     """Copies the tensors of one GPU synchronously and without GPU memory, with the same result as `_FromGpu`."""
     tell_user(
-        "CUDA has too little free or pinned memory to copy a snapshot during the step. Such snapshots block the "
-        "training while the CPU copies and checks them, and become rarer"
+        "a GPU has too little free memory to copy a snapshot during the step, or CUDA can't pin any more. Such "
+        "snapshots block the training while the CPU copies and checks them, and become rarer"
     )
     # The attempt that has run out of memory may still be writing to the buffer.
     torch.cuda.synchronize(runs[0].treatment.device)

@@ -7,12 +7,9 @@ ranks, and `follow`, which acts on the summed votes.
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
-import logging
 import secrets
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -21,7 +18,7 @@ from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.host_plan import FULL, Room
 from seamark._storage.interface import Found, Storage, Template
-from seamark._storage.memory.budget import SHORT, MemoryBudget
+from seamark._storage.memory.budget import NO_MEMORY, MemoryBudget
 from seamark._storage.memory.copying import Copy, CopyResult
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
@@ -29,8 +26,9 @@ from seamark._storage.memory.mirror import Mirror, exchange_bytes
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
-from seamark._storage.memory.sizing import Sizing, watch_memory
+from seamark._storage.memory.sizing import Sizing
 from seamark._storage.memory.slots import SPARE, Slots, SnapshotSlot, slots_in
+from seamark._storage.memory.staging import Staging
 from seamark._storage.save_order import SaveNotes
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
@@ -39,13 +37,9 @@ from seamark._worker.activity.progress import KeptSnapshots
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
-from seamark.failures.cuda import is_out_of_memory
-
-log = logging.getLogger("seamark.snapshots")
 
 CHANGING = "changing entries "
 """Name prefix of the per-rank area in host memory that lists the entries modified during an overlapped copy."""
-NO_MEMORY = "an allocation for a snapshot has failed"
 
 
 class _Unpublished(NamedTuple):
@@ -106,11 +100,7 @@ class MemoryStorage(Storage):
         self._changing: set[str] = set().union(*map(json.loads, self._memory.headers(CHANGING)))
         """The entries that were taken for stable, and have changed during a copy."""
         self._known_changing = self._changing
-        self.has_lost_all = self._has_dropped = self._is_watched = False
-        self._lock = threading.Lock()
-        """Protects the buffers from the thread that gives memory back."""
-        self._is_copying = self._is_lent = False
-        """Whether the newest snapshot is still being copied or voted on, and whether a final save may need it."""
+        self.has_lost_all = False
         self.copy: Copy | None = None
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
@@ -178,8 +168,7 @@ class MemoryStorage(Storage):
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
             self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
-        if not self.budget.concession.pins:
-            self.slots.stop_pinning()
+        self._staging = Staging(self.slots, self._sizing, self.budget, self._is_over)
         self.attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
@@ -287,24 +276,11 @@ class MemoryStorage(Storage):
             self._sizing.measure(arrangement, self._roles)
             if self._room is None:
                 self._adopt(self._sizing.agree(self.group))
-            with self._lock, self._skipping_without_memory(step):
-                self._is_copying, self._is_lent = True, False
-                if self._sizing.fits and (slot := self._free_slot(arrangement, waits=waits)):
+            with self._staging.skipping_without_memory(step):
+                if slot := self._staging.take(arrangement, self.kept, waits=waits):
                     self.copy = Copy(packed.tensors, arrangement, slot)
                     self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
         packed.release()
-
-    @contextlib.contextmanager
-    def _skipping_without_memory(self, step: int) -> Iterator[None]:
-        """Ends the block if an allocation in it fails, and lowers the budget if that was in host memory."""
-        try:
-            yield
-        except (OSError, MemoryError, RuntimeError) as error:
-            if not (isinstance(error, OSError) or is_out_of_memory(error)):
-                raise
-            log.warning("the snapshot of step %d is skipped: %s", step, error)
-            if getattr(error, "errno", None) != errno.ECANCELED and not isinstance(error, torch.OutOfMemoryError):
-                self._sizing.give_way(self.slots.count_ready(self._sizing.size, self.kept.versions()), NO_MEMORY)
 
     def _note_changing(self) -> None:
         """Warns about entries that were modified during an overlapped copy, and records them in host memory.
@@ -324,7 +300,7 @@ class MemoryStorage(Storage):
         if self.copy is None or self._unpublished is None:
             return None
         step, *_, arrangement, groups = self._unpublished
-        with self._skipping_without_memory(step):
+        with self._staging.skipping_without_memory(step):
             result = self.copy.finish()
             self._changing = self._changing | {arrangement.entries[number] for number in result.changed}
             # Only now have the collectives before the snapshot ended.
@@ -339,7 +315,9 @@ class MemoryStorage(Storage):
         rank, entries = self._rank, packed.entries(result.contents, places.offsets)
         checksums = {key: result.contents[number].checksum for key, number in places.keys.items()}
         sizes = places.size, places.mirrored, places.share
-        with self._skipping_without_memory(step):
+        with self._staging.skipping_without_memory(step):
+            # An earlier try at this step may have divided the tensors among the ranks in another way.
+            self.slots.drop(self._version(step))
             slot.publish(Description(self._version(step), rank, self._shards[rank], entries, *sizes))
             self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, checksums))
 
@@ -348,32 +326,11 @@ class MemoryStorage(Storage):
         if not self._is_over():
             self.slots.drop(self._version(step))
 
-    def _free_slot(self, arrangement: Arrangement, *, waits: bool) -> SnapshotSlot | None:
-        kept, most, self.slots.gpu = self.kept.versions(), self._sizing.slots, arrangement.gpu
-        size = max(self._sizing.size, arrangement.size)
-        if arrangement.is_large:
-            # Later snapshots may be smaller, so an early one gets only the buffer that it needs.
-            self.slots.make_ahead(size, kept, min(self.slots.count(kept) + 1, most) if self._sizing.is_first else most)
-        spare = {*filter(None, [self.kept.spare(most)])} if self.slots.count(kept) >= most else set()
-        with self._noting_loss():
-            # A state that keeps growing could outgrow each buffer before that is ready.
-            return self.slots.take(size, kept - spare, most, waits=waits or self._sizing.keeps_growing)
-
-    @contextlib.contextmanager
-    def _noting_loss(self) -> Iterator[None]:
-        """Has the next vote tell the other ranks if the block clears the snapshot ``kept.confirmed``."""
-        newest = [*filter(None, [self.kept.confirmed])]
-        had = self.slots.count(newest)
-        try:
-            yield
-        finally:
-            self._has_dropped |= self.slots.count(newest) < had
-
     def _compare(self, step: int, packed: Packed | None) -> None:
         """Finds out which tensors are equal on which ranks. This waits for all ranks."""
         # Ranks whose tensor has differed once never share it again, or each change would cost a snapshot.
         firsts, own = {key: role.first for key, role in self._roles.items()}, None
-        with self._skipping_without_memory(step):
+        with self._staging.skipping_without_memory(step):
             own = packed and {
                 key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
                 for key, number in packed.keys().items()
@@ -387,19 +344,6 @@ class MemoryStorage(Storage):
         self.has_lost_all = not room.slots and (self.has_lost_all or self.kept.confirmed is not None)
         self._room = room
         self.kept = self.kept.within(room.slots, mirrors=room.mirrors)
-
-    def _give_back(self) -> None:
-        """Frees one buffer, because the host is short of memory. The newest snapshot goes last."""
-        gpu.allow_calls_during_capture()
-        with self._lock:
-            kept, before = self.kept.versions(), self.slots.count_allocated()
-            if not before or self._is_copying or self._is_over():
-                return
-            if self.slots.count(kept) == before and not self._is_lent:
-                kept -= {self.kept.spare(1)}
-            with self._noting_loss():
-                self.slots.shrink(kept, before - 1)
-            self._sizing.give_way(before - 1, SHORT)
 
     def _assign_slots(self, room: Room) -> None:
         """Finds the slots that this rank fills for others, and those that no rank on this host fills any more."""
@@ -421,11 +365,10 @@ class MemoryStorage(Storage):
         of_copy, self._own, self._unpublished = self._own, Vote(missing=True), None
         is_sending = self._mirroring.is_busy
         not_sent = not is_sending and self._mirroring.result() is False
-        if not_sent and not self._is_over():
+        if not_sent and self._mirror.lacks_memory:
+            self._mirror.lacks_memory = False
             self._sizing.give_way(FULL - 1, NO_MEMORY)
-        with self._lock:
-            # From now on, only the vote decides about the snapshots.
-            self._is_copying, has_dropped, self._has_dropped = True, self._has_dropped, False
+        has_dropped = self._staging.begin_vote()
         return own._replace(
             missing=of_copy.missing,
             unequal=of_copy.unequal,
@@ -469,9 +412,8 @@ class MemoryStorage(Storage):
 
         It stays in memory until the next snapshot begins.
         """
-        with self._lock:
-            self._is_lent = (version := self._version(step)) == self.kept.confirmed and not self._has_dropped
-            return self._view(version) if self._is_lent else None
+        version = self._version(step)
+        return self._view(version) if version == self.kept.confirmed and self._staging.lend() else None
 
     def _view(self, version: Version) -> SnapshotView:
         slot = self.slots.having(version)
@@ -498,29 +440,7 @@ class MemoryStorage(Storage):
         if not self.outlives:
             self.kept = Kept(writing=self.kept.writing)
         kept = self.kept.versions()
-        with self._lock:
-            self._is_copying = False
-            if self._room:
-                self.slots.shrink(kept, self._room.slots)
-            self._give_pins_back()
-        if self.is_large and self.has_room and not self._is_watched:
-            self._is_watched = True
-            watch_memory(self.budget, self._give_back)
+        self._staging.end_vote(self.kept, watches=self.is_large and self.has_room)
         for slots in self._of_others:
             slots.shrink(kept, 0)
         self._of_others = [slots for slots in self._of_others if slots.count(kept)]
-
-    def _give_pins_back(self) -> None:
-        """Unpins the buffers if CUDA has refused to pin on this host, where the limit may be one for all processes."""
-        if refusal := self.slots.pin_refusal:
-            if not self.slots.are_being_made:
-                self.slots.pin_refusal = ""
-            self.slots.stop_pinning()
-            with contextlib.suppress(OSError):
-                self.budget.stop_pinning()
-            tell_user(
-                f"CUDA can't pin the memory of the snapshots beside the script's ({refusal}), so Seamark leaves all "
-                "pinned memory to the script, and training waits for each copy to finish"
-            )
-        elif self.slots.gpu and not self.slots.are_being_made and not self.budget.concession.pins:
-            self.slots.stop_pinning()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -40,12 +41,13 @@ class Mirror:
     Attributes:
         is_on: whether replication is enabled; the same on all ranks.
         is_urgent: disables throttling. Set it while training waits for a transfer.
+        lacks_memory: whether a buffer for another rank's snapshot could not be allocated.
     """
 
     def __init__(self, interval: Callable[[float], float], *, has_other_hosts: bool) -> None:
         interface = chosen_interface()
         self.is_on = has_other_hosts and on_all_ranks(MIRROR_EVERY.read() != math.inf)
-        self.is_urgent = False
+        self.is_urgent = self.lacks_memory = False
         self._group: Any = group_for(self, interface) if self.is_on else None
         self._every, self._interval, self._rests_until = MIRROR_EVERY.read(), interval, 0.0
 
@@ -85,8 +87,8 @@ class Mirror:
             assert description is not None
             try:
                 slot = None if is_over() else slots.take(description.size, kept, FULL)
-            except OSError:
-                slot = None
+            except OSError as error:
+                slot, self.lacks_memory = None, error.errno != errno.ECANCELED
             under_way.append(group.send([_number(slot is not None)], sender, ANSWER))
             if slot is not None:
                 arriving[sender] = slot, description

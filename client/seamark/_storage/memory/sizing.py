@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
-import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from seamark._storage.host_plan import FULL, MOST_SLOTS, Need, Room, room_for
-from seamark._storage.memory.budget import LONGEST_LOOK, MemoryBudget, seconds_to_next_look
+from seamark._storage.memory.budget import LONGEST_LOOK, MemoryBudget
 from seamark._storage.memory.packing import Arrangement
 from seamark._storage.memory.sharing import Role, TensorKey
 from seamark._storage.memory.slots import SPARE
@@ -114,21 +112,3 @@ class Sizing:
             with contextlib.suppress(OSError):
                 self._budget.lower(int(part * self.room.taken[self._host]), cause)
             self._is_outdated = True
-
-
-def watch_memory(budget: MemoryBudget, give_back: Callable[[], None]) -> None:
-    """Starts a thread that calls the method ``give_back`` while the host is short of memory, until its object is freed.
-
-    The ranks can't wait for their next vote, because a script's peak often comes in a long evaluation.
-    """
-    method, has_ended = weakref.WeakMethod(give_back), threading.Event()
-    weakref.finalize(give_back.__self__, has_ended.set)  # type: ignore[attr-defined]
-
-    def watch() -> None:
-        margin = 0.0
-        with contextlib.suppress(OSError):
-            while not has_ended.wait(seconds_to_next_look(margin)):
-                if (margin := budget.margin()) < 0:
-                    (method() or bool)()
-
-    threading.Thread(target=watch, name="seamark-memory", daemon=True).start()

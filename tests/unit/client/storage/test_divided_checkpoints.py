@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 
 import pytest
@@ -101,3 +102,14 @@ def test_an_inbox_is_filled_once_and_held_neither_by_a_descriptor_nor_by_a_forke
         with open("/proc/self/maps") as maps:
             os._exit("seamark-inbox" in maps.read())
     assert os.waitpid(child, 0)[1] == 0
+
+
+def test_a_rank_that_may_create_no_file_downloads_into_its_own_memory(monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+
+    monkeypatch.setattr(os, "ftruncate", refuse)
+    region = Inbox({"file": 8192}, 8192).region("file")
+    assert region.claim(0, 4, waits=False)
+    region.writable[:4] = b"data"
+    assert region.readable[:4] == b"data"
