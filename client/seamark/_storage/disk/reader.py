@@ -69,8 +69,7 @@ class StateReader:
         of_snapshots: set[int] = set().union(*(steps for _, steps in told))
         if only is not None:
             of_checkpoints, of_snapshots = of_checkpoints & {only}, of_snapshots & {only}
-        regular: set[int] = set().union(*gather(self._directory.begun_steps())) if of_snapshots else set()
-        regular &= of_snapshots
+        begun, regular = self._regular_among(of_snapshots)
         newest = None
         for step in sorted(of_checkpoints | of_snapshots, reverse=True):
             newest = self._read_checkpoint(step, seen, template) if step in of_checkpoints else None
@@ -88,8 +87,9 @@ class StateReader:
                 )
         if only is None:
             self._check_losses(has_complete_step=newest is not None)
-            self._check_shares(sorted(step for step in regular if not newest or step > newest.step), newest)
-        latest = max([*(of_snapshots - regular), *([*self.left_out, *regular] if is_new_job else ())], default=0)
+            later = (step for step in begun & of_snapshots if not newest or step > newest.step)
+            self._check_shares(sorted(later), newest)
+        latest = max([*(of_snapshots - begun), *([*self.left_out, *of_snapshots] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
             cause = "That" if self._directory.has_manifests else f"{LIKELY_CAUSE}, or that"
             tell_user(
@@ -100,6 +100,14 @@ class StateReader:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
             self._directory.add(own)
         return newest
+
+    def _regular_among(self, steps: set[int]) -> tuple[set[int], set[int]]:
+        """Returns the steps that have some shares of a regular checkpoint, and those that have all.
+
+        A failure during a write leaves the former beside an emergency checkpoint of the same step.
+        """
+        told = gather((self._directory.begun_steps(), self._directory.divided_steps())) if steps else []
+        return steps & set().union(*(begun for begun, _ in told)), steps & set().union(*(whole for _, whole in told))
 
     def _read_checkpoint(self, step: int, seen: list[dict[Shard, set[int]]], template: Template) -> Found | None:
         now = [{part for part, found in rank.items() if step in found} for rank in seen]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 
 import pytest
 import torch
@@ -56,6 +57,21 @@ def test_a_run_does_not_begin_again_if_its_checkpoints_are_damaged(tmp_path):
         os.truncate(file, 100)
     with pytest.raises(RestartAbort, match="steps 1, 2, and nothing was deleted"):
         new_job(str(tmp_path)).read(dict)
+
+
+def test_an_emergency_checkpoint_stays_beside_the_write_of_its_step_that_was_cut_off(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError("the disk is gone")
+
+    new_job(str(tmp_path), 1)
+    (regular,) = tmp_path.glob("step_00000001_*")
+    shutil.copytree(regular, tmp_path / regular.name.replace("step", "snapshot"))
+    os.truncate(regular / "rank-0.share", 100)
+    storage = new_job(str(tmp_path))
+    assert storage.read(dict).is_emergency
+    monkeypatch.setattr(snapshot_files, "write", refuse)
+    assert "the disk is gone" in storage.write(2, state_at(2))
+    assert new_job(str(tmp_path)).read(dict).step == 1
 
 
 def prints(state):
