@@ -247,7 +247,7 @@ class Baseline:
         while self._unread:
             unread, self._unread = self._unread, []
             for node in unread:
-                search.look_below(node.get(), node.place)
+                search.look_below(node.get(), node.place, is_in_library=node.room is not None)
             for node in unread:
                 if id(node.get()) in self._ways:
                     self.left_out.pop(node.path, None)

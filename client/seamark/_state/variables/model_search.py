@@ -64,10 +64,15 @@ class ModelSearch:
         self._is_known, self._is_closed, self._on_visit = is_known, is_closed, on_visit
         self._seen: set[int] = set()
         self._tries = Counter[int]()
+        self._reports = True
         self.ways: set[int] = set()
 
-    def look_below(self, start: Any, keys: Hashable) -> None:
-        """Adds to `ways` what leads from ``start`` to a model. ``keys`` stands for the place of ``start``."""
+    def look_below(self, start: Any, keys: Hashable, *, is_in_library: bool = False) -> None:
+        """Adds to `ways` what leads from ``start`` to a model. ``keys`` stands for the place of ``start``.
+
+        A library's internals may refer to any code of the process, so no visit below them is reported.
+        """
+        self._reports = not is_in_library
         place = hash((keys, type(start)))
         if id(start) in self._seen or self._tries[place] >= MOST_TRIES:
             return
@@ -89,7 +94,8 @@ class ModelSearch:
         self._tries[place] += 1
         if self._is_closed(thing) or kinds.kind_of(thing) is not Kind.OPEN:
             return _Visit(thing, place, iter(()))
-        self._on_visit(thing)
+        if self._reports:
+            self._on_visit(thing)
         return _Visit(thing, place, self._members_of(thing, place))
 
     def _note_way(self, stack: list[_Visit], model: Any) -> None:
