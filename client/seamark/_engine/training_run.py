@@ -609,7 +609,7 @@ class TrainingRun:
                 with self.call.saving():
                     self._disk.send_outputs(self.step)
                 self._save_now(state.for_snapshot)
-            self._memory.has_lost_all = False
+            self._memory.wants_checkpoint = False
         self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
         self.snapshots.take(self.step, None if is_hidden else state, self._unread)
         self.snapshots.let_optimizers_wait()
@@ -630,7 +630,7 @@ class TrainingRun:
             seconds = 0.0 if self._memory.kept.writing and interval else time.monotonic() - self._disk.ended
             self.snapshots.next_save_at = time.monotonic() - seconds + plan.save_every
             is_due = self._save_is_due(self.step, seconds, interval)
-            is_due |= self._memory.has_lost_all and plan.save_every < math.inf
+            is_due |= self._memory.wants_checkpoint and plan.save_every < math.inf
         return Vote(disk_is_due=is_due and own_rank() == 0, leaves=has_got_sigterm(), in_doubt=_is_in_doubt())
 
     def _last_vote(self) -> Vote:

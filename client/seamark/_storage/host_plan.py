@@ -128,7 +128,7 @@ def _warning(need: Need, needed: int, losses: str) -> str:
             f"{losses}. This lasts until the run gets more memory, or a new value of {SNAPSHOT_MEGABYTES}"
         )
     return (
-        f"the host {need.host} has too little free memory for snapshots, which need {megabytes} MB and may take "
+        f"the host {need.host} has too little room for snapshots, which need {megabytes} MB and may take "
         f"{need.allowed >> 20} MB: {losses}. They may take half of the free memory, or as much as "
         f"{SNAPSHOT_MEGABYTES} says"
     )

@@ -32,7 +32,7 @@ _mmap.restype = ctypes.c_void_p
 _mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
 
-class Inbox:
+class HostInbox:
     """The inbox of this rank's host. Construct it on all ranks.
 
     Args:
@@ -85,9 +85,9 @@ class OwnRegion:
 
 
 class Region:
-    """A part of an `Inbox`, with the interface ``SharedBytes``. A byte at ``marks`` says that a range is filled."""
+    """A part of an `HostInbox`, with the interface ``SharedBytes``. A byte at ``marks`` says that a range is filled."""
 
-    def __init__(self, inbox: Inbox, descriptor: int, start: int, size: int, marks: int) -> None:
+    def __init__(self, inbox: HostInbox, descriptor: int, start: int, size: int, marks: int) -> None:
         self._inbox, self._descriptor, self._start, self._marks = inbox, descriptor, start, marks
         self.writable = _map(descriptor, start, size, mmap.MAP_SHARED)
         self.readable = _map(descriptor, start, size, mmap.MAP_PRIVATE)

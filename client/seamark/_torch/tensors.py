@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 from torch.utils._pytree import tree_leaves as tree_leaves
+from torch.utils._pytree import tree_map_only as tree_map_only
 
 version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 """Returns a tensor's version counter, which counts in-place changes except those through ``.data``."""

@@ -73,6 +73,7 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         damages = {saved: _damage_of(saved) for saved in steps if verifies and saved.is_complete}
         problems = [*filter(None, damages.values()), *(text for run in runs.values() for text in run.damaged_lists)]
         if verifies:
+            problems += _without_complete_step(steps)
             problems += itertools.chain.from_iterable(map(_damage_of_outputs, runs.values()))
     if as_json:
         rows = [saved._asdict() | ({"damage": damages[saved]} if saved in damages else {}) for saved in steps]
@@ -239,6 +240,13 @@ def _damage_of(saved: SavedStep) -> str:
     except CheckpointError as error:
         return str(error)
     return ""
+
+
+def _without_complete_step(steps: list[SavedStep]) -> list[str]:
+    """Names the runs whose checkpoints all lack a part. A single one may still be being written."""
+    runs = ([*own] for _, own in itertools.groupby(steps, lambda saved: saved.directory))
+    lost = (own for own in runs if len(own) > 1 and not any(saved.is_complete for saved in own))
+    return [f"each checkpoint in {own[0].directory} lacks a part, or has one that is cut off" for own in lost]
 
 
 def _damage_of_outputs(run: stored_runs.StoredRun) -> list[str]:

@@ -25,7 +25,7 @@ from seamark._state.encoding import HealingError, memory_of, pack, unpack
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
-from seamark._storage.inbox import Inbox
+from seamark._storage.inbox import HostInbox
 from seamark._storage.memory.description import Description, decode
 from seamark._torch.group import own_rank
 from seamark._worker.connection.notices import abort_job, print_line, tell_user
@@ -148,7 +148,7 @@ class ObjectDirectory(StateDirectory):
             with contextlib.suppress(DamagedObject):
                 self._shared[upload] = self._archive.open(upload)
         sizes = {str(upload): file.size for upload, file in self._shared.items()}
-        inbox = Inbox(sizes, sum(sizes.values()))
+        inbox = HostInbox(sizes, sum(sizes.values()))
         for upload, file in self._shared.items():
             file.share(inbox.region(str(upload)))
 

@@ -91,7 +91,8 @@ class StateReader:
             self._check_shares(sorted(later), newest)
         latest = max([*(of_snapshots - begun), *([*self.left_out, *of_snapshots] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
-            cause = "That" if self._directory.has_manifests else f"{LIKELY_CAUSE}, or that"
+            # A checkpoint is divided only if the hosts share its directory.
+            cause = "That" if self._directory.has_manifests or latest in begun else f"{LIKELY_CAUSE}, or that"
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
                 f"{cause} save was cut off or damaged"

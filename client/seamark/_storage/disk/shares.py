@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import torch
 from msgspec.structs import replace
-from torch.utils._pytree import tree_map_only
 
 from seamark._objects.chunks import CHUNK_BYTES, Piece
 from seamark._state.checksums import memory_at
@@ -27,7 +26,7 @@ from seamark._storage.memory.packing import ALIGNMENT, Packed
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.sharing import RankHost, roles_of
 from seamark._torch.group import gather, own_rank
-from seamark._torch.tensors import tensors_by_path, tensors_in
+from seamark._torch.tensors import tensors_by_path, tensors_in, tree_map_only
 from seamark._worker.stops import fence
 from seamark.checkpointing.saving import SaveGuard
 

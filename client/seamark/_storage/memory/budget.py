@@ -10,10 +10,11 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from seamark._base.environment import MEMORY_FD, SAVE_PERIODS
+from seamark._base.environment import MEMORY_FD, SAVE_PERIODS, VERIFY_RUN, WORKER
 from seamark._base.free_memory import free_bytes, total_bytes
 from seamark._base.job_settings import SAVE_TIMEOUT, SNAPSHOT_MEGABYTES
 from seamark._base.oom_kills import oom_kills
@@ -21,6 +22,8 @@ from seamark._worker.host.host_memory import SNAPSHOT, HostMemory, host_memory
 
 NEGLIGIBLE = 16 << 20
 """The bytes below which snapshots are not to blame for a lack of memory."""
+RESERVE, LAST_RESERVE = 1 / 4, 1 / 32
+"""The free memory, relative to the snapshots, below which they give way, and no longer wait to be saved."""
 FASTEST_GROWTH = 10e9
 """The bytes per second by which a script's memory is assumed to grow at most."""
 SHORTEST_LOOK, LONGEST_LOOK = 0.05, 5.0
@@ -63,7 +66,7 @@ def margin(used: int, free: int, setting: int | None) -> float:
 
     A budget that the user has set may be meant to fill the host, so it gives way only after a kill.
     """
-    return free - used / 4 if setting is None and used >= NEGLIGIBLE else float("inf")
+    return free - RESERVE * used if setting is None and used >= NEGLIGIBLE else float("inf")
 
 
 def seconds_to_next_look(margin: float) -> float:
@@ -94,6 +97,17 @@ class MemoryBudget:
     def margin(self) -> float:
         """Returns the present `margin`."""
         return margin(self._memory.used_bytes(), free_bytes(), self._setting)
+
+    def save_snapshots(self) -> None:
+        """Saves the host's newest snapshot before it is freed, unless the script is about to be killed meanwhile.
+
+        One rank does that for the host, and the others wait for it.
+        """
+        asked_at = time.monotonic()
+        with (area := self._memory.whole().area("saved for pressure")).held():
+            if float(area.read_header() or 0) < asked_at:
+                _save_snapshots(area.fd, lambda: free_bytes() < LAST_RESERVE * self._memory.used_bytes())
+                area.write_header(b"%f" % time.monotonic())
 
     def lower(self, most: int, cause: str) -> None:
         """Limits snapshots to ``most`` bytes for the rest of the run."""
@@ -136,21 +150,23 @@ def give_way_after_kill(memory: HostMemory | None = None) -> None:
         known = int(counter.read_header() or kills)
         slots = [area for name, area in memory.areas().items() if f"/{SNAPSHOT}" in name]
         if kills > known and sum(slot.allocated() for slot in slots) >= NEGLIGIBLE:
-            _save_snapshots(counter.fd)
+            _save_snapshots(counter.fd, is_cancelled=bool)
             for slot in slots:
                 slot.free()
             MemoryBudget(memory).lower(0, KILLED)
         counter.write_header(b"%d" % max(kills, known))
 
 
-def _save_snapshots(descriptor: int) -> None:
-    # In another process, because a bucket's client leaves threads and variables behind.
-    with contextlib.suppress(subprocess.TimeoutExpired, OSError):
-        subprocess.run(
-            [sys.executable, "-P", "-m", "seamark._storage.last_save", "--alone"],
-            env=os.environ | {MEMORY_FD: str(descriptor)},
-            stdin=subprocess.DEVNULL,
-            pass_fds=[descriptor],
-            timeout=SAVE_PERIODS * SAVE_TIMEOUT.read_or_default(os.environ),
-            check=False,
-        )
+def _save_snapshots(descriptor: int, is_cancelled: Callable[[], bool]) -> None:
+    """Writes an emergency checkpoint in another process, because a bucket's client leaves threads and variables."""
+    end = time.monotonic() + SAVE_PERIODS * SAVE_TIMEOUT.read_or_default(os.environ)
+    environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)}
+    command = [sys.executable, "-P", "-m", "seamark._storage.last_save", "--alone"]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        environ[MEMORY_FD] = str(descriptor)
+        writer = subprocess.Popen(command, env=environ, stdin=subprocess.DEVNULL, pass_fds=[descriptor])
+        while writer.poll() is None and time.monotonic() < end and not is_cancelled():
+            time.sleep(SHORTEST_LOOK / 5)
+        writer.kill()
+        # On a dead mount, it may never exit.
+        writer.wait(LONGEST_LOOK)

@@ -2,7 +2,7 @@
 
 Each tensor is looked up by checksum in all snapshots of the step: the rank's own, that of a rank on the same host that
 stored it for both, or one on another host. A tensor that fails its checksum is treated as missing.
-What comes from another host or from a bucket comes once for each host, into its ``Inbox``.
+What comes from another host or from a bucket comes once for each host, into its ``HostInbox``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from seamark._state.layout import Fingerprint, check_divisible, layout_of, simil
 from seamark._state.resharding import NewPart
 from seamark._state.schema import Content, Shard
 from seamark._state.transfer import exchange
-from seamark._storage.inbox import Inbox
+from seamark._storage.inbox import HostInbox
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import Description, Entry, decode, fingerprints_of
 from seamark._storage.memory.packing import ALIGNMENT, LARGE_STATE
@@ -73,7 +73,7 @@ class OnHost:
     def download(self, contents: Collection[Content]) -> None:
         """Downloads tensors from a bucket together with the host's other ranks, so each comes once. Collective."""
         sizes = {name: file.size for file, name in self._remote.items()}
-        inbox = Inbox(sizes, sum(content.size for content in contents))
+        inbox = HostInbox(sizes, sum(content.size for content in contents))
         ranges: dict[ChunkedFile, list[tuple[int, int]]] = {file: [] for file in self._remote}
         for content in contents:
             for file, offset in self._places.get(content, [])[:1]:
@@ -218,7 +218,8 @@ class SnapshotFinder:
                 return version, Found(
                     version.step, state, "other host" if self._has_received else "memory", version.ranks
                 )
-            log.warning("the snapshot of step %d is skipped: a part of it is missing or damaged", version.step)
+            if self._rank == 0:
+                log.warning("the state of step %d is skipped: a part of it is missing or damaged", version.step)
         return None, None
 
     def _state(
@@ -286,7 +287,7 @@ class SnapshotFinder:
         offsets, size = dict[Content, int](), 0
         for content in dict.fromkeys(content for rank in self._neighbours for content in missing[rank]):
             offsets[content], size = size, size + content.size + -content.size % ALIGNMENT
-        inbox = Inbox({self.places[self._rank].memory: size}, size)
+        inbox = HostInbox({self.places[self._rank].memory: size}, size)
         region = inbox.region(self.places[self._rank].memory)
         transfers = transfers_for(missing, offers, inbox.owners) or {}
 

@@ -66,7 +66,7 @@ class MemoryStorage(Storage):
         outlives: whether the snapshots outlive the processes.
         kept: the snapshots that the ranks keep.
         budget: the memory that snapshots may take on this host.
-        has_lost_all: whether the snapshots have given way, so that a checkpoint should take their place soon.
+        wants_checkpoint: whether snapshots have given way, so that a failure may need a checkpoint that is not due yet.
         group: after `open`, the process group for the votes.
         attempt: after `open`, a name that all ranks share, and that is new after each failure.
         needs_plan: whether the ranks have to compare their tensors before the next copy.
@@ -100,7 +100,7 @@ class MemoryStorage(Storage):
         self._changing: set[str] = set().union(*map(json.loads, self._memory.headers(CHANGING)))
         """The entries that were taken for stable, and have changed during a copy."""
         self._known_changing = self._changing
-        self.has_lost_all = False
+        self.wants_checkpoint = False
         self.copy: Copy | None = None
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
@@ -341,7 +341,8 @@ class MemoryStorage(Storage):
             self._roles = roles_of(self._rank, checksums, self._places)
 
     def _adopt(self, room: Room) -> None:
-        self.has_lost_all = not room.slots and (self.has_lost_all or self.kept.confirmed is not None)
+        before = self._room.slots if self._room else 1
+        self.wants_checkpoint |= room.slots < min(before, FULL) and self.kept.confirmed is not None
         self._room = room
         self.kept = self.kept.within(room.slots, mirrors=room.mirrors)
 
@@ -405,7 +406,10 @@ class MemoryStorage(Storage):
             self._call.saved(step)
         if kept.sending == version and not vote.sending:
             self._begin_mirror(self.slots.having(version), {*filter(None, [kept.mirrored])} - {version})
-        return self._view(version) if kept.writing == version and not vote.writing else None
+        if kept.writing != version or vote.writing:
+            return None
+        self.wants_checkpoint = False
+        return self._view(version)
 
     def view(self, step: int) -> SnapshotView | None:
         """Returns this rank's snapshot of ``step``, or None unless it is the latest snapshot that all ranks have.

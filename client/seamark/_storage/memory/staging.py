@@ -94,6 +94,12 @@ class Staging:
             self._is_lent = not self._has_dropped
             return self._is_lent
 
+    def has_no_free_buffer(self) -> bool:
+        """Returns whether `give_back` would free the newest snapshot."""
+        with self._lock:
+            is_idle = not (self._is_in_use or self._is_lent or self._is_over() or self._kept.spare(1) is None)
+            return is_idle and 0 < self._slots.count_allocated() == self._slots.count(self._kept.versions())
+
     def give_back(self) -> None:
         """Frees one buffer, unless they are in use. The newest snapshot goes last."""
         with self._lock:
@@ -135,5 +141,8 @@ def _watch(staging: Staging, budget: MemoryBudget, has_ended: threading.Event) -
     margin = 0.0
     with contextlib.suppress(OSError, ReferenceError):
         while not has_ended.wait(seconds_to_next_look(margin)):
-            if (margin := budget.margin()) < 0:
+            if (margin := budget.margin()) < 0 and staging.has_no_free_buffer():
+                budget.save_snapshots()
+                margin = budget.margin()
+            if margin < 0:
                 staging.give_back()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import subprocess
 
 import pytest
 import torch
@@ -13,9 +14,11 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.layout import SMALL, layout_of
 from seamark._storage.catalog import steps_in
 from seamark._storage.disk import shares, snapshot_files
-from seamark._storage.inbox import Inbox
+from seamark._storage.inbox import HostInbox
 from seamark._storage.memory import packing
 from seamark._storage.memory.description import fingerprints_of
+from seamark.checkpointing.streams import Streaming
+from support.standalone import SEAMARK
 from support.state_directories import new_job, state_at, steps
 
 
@@ -99,13 +102,13 @@ def test_the_waste_of_a_plain_checkpoint_is_known_before_it_is_written(own, shar
 @pytest.mark.parametrize(("megabytes", "is_in_memory"), [("100", True), ("10", False)])
 def test_a_download_that_exceeds_the_budget_goes_to_the_local_disk(megabytes, is_in_memory, monkeypatch):
     monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", megabytes)
-    inbox = Inbox({"file": 50 << 20}, 50 << 20)
+    inbox = HostInbox({"file": 50 << 20}, 50 << 20)
     assert os.readlink(f"/proc/self/fd/{inbox._descriptor}").startswith("/memfd:") == is_in_memory
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_an_inbox_is_filled_once_and_held_neither_by_a_descriptor_nor_by_a_forked_process():
-    region = Inbox({"file": 8192}, 8192).region("file")
+    region = HostInbox({"file": 8192}, 8192).region("file")
     assert region.claim(0, 4, waits=False)
     region.writable[:4] = b"data"
     region.release(0, is_filled=True)
@@ -125,7 +128,21 @@ def test_a_rank_that_may_create_no_file_downloads_into_its_own_memory(monkeypatc
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
 
     monkeypatch.setattr(os, "ftruncate", refuse)
-    region = Inbox({"file": 8192}, 8192).region("file")
+    region = HostInbox({"file": 8192}, 8192).region("file")
     assert region.claim(0, 4, waits=False)
     region.writable[:4] = b"data"
     assert region.readable[:4] == b"data"
+
+
+def test_verifying_fails_if_no_checkpoint_is_complete(tmp_path):
+    new_job(str(tmp_path), 1, 2)
+    for file in tmp_path.glob("step_*/rank-0.share"):
+        state = snapshot_files.description_in(file)
+        data = file.read_bytes()[: state.size]
+        file.unlink()
+        state.version = state.version._replace(ranks=2)
+        snapshot_files.write(file.parent, state, [data], Streaming())
+    done = subprocess.run(
+        [*SEAMARK, "checkpoints", "list", "--verify", tmp_path], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, "lacks a part" in done.stderr) == (1, True)

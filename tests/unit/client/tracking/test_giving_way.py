@@ -88,7 +88,7 @@ def test_snapshots_stay_within_their_room_whatever_the_first_gradients_need(
     with pytest.raises(Fault):
         train(None, then=fail_in(7))
     assert held(memory) == taken
-    assert caplog.text.count("too little free memory") == (taken < 2)
+    assert caplog.text.count("too little room") == (taken < 2)
     assert train(None) == (plain, first)
 
 
@@ -154,6 +154,20 @@ def test_pressure_takes_the_buffers_within_a_step_and_a_checkpoint_replaces_them
     monkeypatch.setattr(budget, "LONGEST_LOOK", budget.SHORTEST_LOOK)
     assert train(tmp_path, then=evaluate)[0] == plain
     assert caplog.text.count("because the host was running out of memory: none are taken") == 1
+
+
+def test_the_last_snapshot_is_saved_before_it_is_freed_if_there_is_time(memory, plain, tmp_path, monkeypatch):
+    def evaluate(step, _):
+        if step == 5:
+            with monkeypatch.context() as patch:
+                patch.setattr(budget, "free_bytes", lambda: int(0.1 * STATE_MEGABYTES * 2**20))
+                wait_for("the buffers to be freed", lambda: not held(memory))
+            raise Fault
+
+    monkeypatch.setattr(budget, "LONGEST_LOOK", 0.5)
+    with pytest.raises(Fault):
+        train(tmp_path, then=evaluate)
+    assert train(tmp_path) == (plain, 5)
 
 
 def test_a_kill_for_memory_saves_and_frees_the_snapshots_and_later_jobs_remember_it(
