@@ -32,7 +32,6 @@ class Sizing:
     Attributes:
         room: what all ranks have agreed on; None before the first snapshot.
         slots: the buffers that this rank may have. `give_way` lowers it before the ranks `agree` again.
-        size: the bytes that each buffer should hold.
         is_first: whether `size` is that of an early snapshot, which may have gradients that later ones leave out.
         keeps_growing: whether the state has outgrown its buffers several times.
         must_not_wait: whether each step needs its snapshot.
@@ -41,7 +40,7 @@ class Sizing:
     def __init__(self, budget: MemoryBudget, host: str, receivers: Sequence[int], useful: int) -> None:
         self._budget, self._host, self._receivers, self._useful = budget, host, receivers, useful
         self.room: Room | None = None
-        self.size = self._count = self._growths = self._available = 0
+        self._largest = self._reserved = self._count = self._growths = self._available = 0
         self.is_first = self.keeps_growing = self.must_not_wait = self._is_outdated = False
         self._need = self._agreed = Need(host, 0, 0)
         self._wanted, self._looked_at = FULL, time.monotonic()
@@ -49,19 +48,21 @@ class Sizing:
 
     def measure(self, arrangement: Arrangement, roles: Mapping[TensorKey, Role]) -> None:
         """Adjusts `size` to the next snapshot."""
-        usual = 0 if self.is_first else self.size
+        if self.is_first:
+            self._largest = self._reserved = 0
         self._count += 1
-        self.is_first = self._count <= (FIRST_SNAPSHOTS if arrangement.gradient_bytes and not usual else 1)
-        if usual and arrangement.size > usual * (1 + SPARE / 2):
+        self.is_first = self._count <= (FIRST_SNAPSHOTS if arrangement.gradient_bytes and not self._largest else 1)
+        if self._reserved and arrangement.size > self._reserved * (1 + SPARE / 2):
             self._growths += 1
             self.keeps_growing = self._growths > 1
-            usual = arrangement.size + (arrangement.size // 8 if self.keeps_growing else 0)
-        self.size = usual or arrangement.size
+            self._reserved = arrangement.size + (arrangement.size // 8 if self.keeps_growing else 0)
+        self._reserved = self._reserved or arrangement.size
+        self._largest = max(self._largest, arrangement.size)
         assumed_away = arrangement.gradient_bytes if self.is_first else 0
         repeated = sum(key.size for key in arrangement.keys if key in roles and roles[key].first != own_rank())
         is_free = self.must_not_wait or not arrangement.is_large
         self._need = self._need._replace(
-            stored=self.size - assumed_away,
+            stored=self._largest - assumed_away,
             mirrored=max(0, arrangement.mirrored - assumed_away),
             original=arrangement.state_bytes - repeated,
             slots=self._useful if is_free else min(self._wanted, self._useful),
@@ -71,10 +72,18 @@ class Sizing:
         self._is_outdated |= not is_as_agreed
 
     @property
+    def size(self) -> int:
+        """The bytes that each buffer should hold. A growing state gets a reserve, as far as there is room."""
+        return max(self._largest, int(min(self._reserved, self._most)))
+
+    @property
     def fits(self) -> bool:
         """Whether buffers of `size` bytes stay within the budget."""
-        room = self.room
-        return room is not None and self.slots > 0 and self.size <= self._agreed.stored * (room.headroom + SPARE)
+        return self.slots > 0 and self._largest <= self._most * (1 + SPARE)
+
+    @property
+    def _most(self) -> float:
+        return self._agreed.stored * self.room.headroom if self.room else 0
 
     def agree(self, group: Any) -> Room:
         """Asks the rule, with the needs of all ranks. Collective."""

@@ -47,7 +47,7 @@ class Staging:
         if not sizing.fits:
             return None
         versions, most, slots.gpu = kept.versions(), sizing.slots, arrangement.gpu
-        size = max(sizing.size, arrangement.size)
+        size = sizing.size
         if arrangement.is_large:
             # Later snapshots may be smaller, so an early one gets only the buffer that it needs.
             slots.make_ahead(size, versions, min(slots.count(versions) + 1, most) if sizing.is_first else most)

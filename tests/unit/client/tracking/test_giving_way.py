@@ -92,6 +92,18 @@ def test_snapshots_stay_within_their_room_whatever_the_first_gradients_need(
     assert train(None) == (plain, first)
 
 
+def test_the_reserve_for_a_growing_state_costs_no_protection(memory, monkeypatch, caplog):
+    monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "52")
+    new_process()
+    history = [torch.ones(20 << 18)]
+    for _ in (state := seamark.track(None, max_overhead=None, history=history)).steps(9):
+        if len(history) < 6:
+            history.append(torch.ones(1 << 18))
+        state._run.snapshots.last_vote()
+    assert (state._run._memory.room.slots, state._run.snapshots.confirmed_step) == (2, 8)
+    assert "too little room" not in caplog.text
+
+
 def test_a_failure_in_the_only_buffer_falls_back_to_the_checkpoint(memory, room, plain, tmp_path, monkeypatch):
     def half_a_copy(self, number, tensor, floats, original=copying._FromHost._copy_large):
         original(self, number, tensor, floats)
