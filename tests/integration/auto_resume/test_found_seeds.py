@@ -3,6 +3,7 @@
 import pytest
 
 from recipes.choices import outputs_of, recipe_of
+from recipes.full_host import full_host_of
 from recipes.in_use import in_use_of
 from recipes.runners import started
 from recipes.trial import try_recipe
@@ -25,6 +26,10 @@ IN_USE = {
     "a sparse gradient can grow after a resume": 130,
     "a numbered folder keeps its name beside that of a second run": 146,
     "a numbered folder to which only native code writes stays the run's": 962005,
+}
+FULL_HOST = {
+    "a Trainer that starts over logs its arguments to TensorBoard again": 211,
+    "a Lightning trainer that starts over has each row of its table once": 971018,
 }
 
 
@@ -50,3 +55,8 @@ def test_a_seed(without_daemons, tmp_path, case):
 @pytest.mark.parametrize("case", IN_USE)
 def test_a_seed_in_a_directory_that_is_in_use(without_daemons, tmp_path, case):
     check(without_daemons, tmp_path, IN_USE[case], in_use_of(IN_USE[case]) | {"hosts": "one"})
+
+
+@pytest.mark.parametrize("case", FULL_HOST)
+def test_a_seed_on_a_full_host(without_daemons, tmp_path, case):
+    check(without_daemons, tmp_path, FULL_HOST[case], {"machines": "same"} | full_host_of(FULL_HOST[case]))

@@ -23,7 +23,13 @@ from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import checksum
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.adapter import TrainerAdapter
-from seamark._auto.trainers.lightning.loop import open_without_deleting, package_of, set_version, trained_batches
+from seamark._auto.trainers.lightning.loop import (
+    has_writer,
+    open_without_deleting,
+    package_of,
+    set_version,
+    trained_batches,
+)
 from seamark._base.patching import replaced, wrapped
 from seamark._torch.group import gather, own_rank
 from seamark._worker.connection.notices import tell_user
@@ -80,8 +86,12 @@ class Files:
         with contextlib.ExitStack() as stack:
             for logger in trainer.loggers if trainer.is_global_zero else ():
                 if isinstance(logger, package.loggers.CSVLogger) and "://" not in logger.log_dir:
-                    writer = open_without_deleting(trainer, logger) if has_state else logger.experiment
+                    starts_over = self._continues and not has_state and not has_writer(logger)
+                    writer = open_without_deleting(trainer, logger) if has_state or starts_over else logger.experiment
                     self._tables.append(table := _Table(writer))
+                    if starts_over:
+                        # Lightning would delete the table, but repeated setup code may not remove the run's files.
+                        table.go_back(0, [])
                     stack.enter_context(wrapped(writer, save=table.save))
                 elif is_on() and type(logger).__name__ in CONTINUED:
                     continue

@@ -320,6 +320,11 @@ def set_version(logger: Any, version: int) -> None:
         logger._version = version
 
 
+def has_writer(logger: Any) -> bool:
+    """Returns whether a CSVLogger has opened its table in this process, and so will not delete it again."""
+    return logger._experiment is not None
+
+
 def open_without_deleting(trainer: Any, logger: Any) -> Any:
     """Returns a CSVLogger's writer, without letting it delete the rows that earlier processes wrote."""
     kind = package_of(trainer).loggers.csv_logs.ExperimentWriter
