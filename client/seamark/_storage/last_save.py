@@ -105,6 +105,7 @@ class LastSave:
 
     def _save(self, *, ranks_have_ended: bool) -> None:
         newer = {found.version for found in self._slots().values() if found.version.step > self._order.on_disk}
+        newer -= self._order.dropped
         try:
             self._place.check_owner()
         except OSError:

@@ -16,7 +16,7 @@ from seamark._objects.credentials import access_to
 from seamark._storage.memory.retention import Version
 from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory
 
-GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
+GOOD, DROPPED, ON_DISK, FINISHED = "good snapshots ", "dropped snapshot ", "step on the disk ", "finished steps "
 """Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""
 ACCESS, HANDED_OVER, UPLOADER = "access to the bucket ", "step for the last save ", "uploader"
 """Names of the areas used when the ranks leave their final snapshot to the emergency checkpoint writer.
@@ -55,6 +55,7 @@ class SaveOrder(NamedTuple):
         on_disk: the newest step that is known to be complete there.
         finished: the steps that are done.
         finished_at: when the latest of them ended, by the host's monotonic clock.
+        dropped: the snapshots of which a rank has overwritten its part, so that they can't be completed.
     """
 
     directory: str
@@ -64,6 +65,7 @@ class SaveOrder(NamedTuple):
     on_disk: int
     finished: int
     finished_at: float = 0.0
+    dropped: frozenset[Version] = frozenset()
 
     @classmethod
     def read(cls, memory: HostMemory) -> SaveOrder | None:
@@ -75,7 +77,8 @@ class SaveOrder(NamedTuple):
         on_disk = max(map(int, memory.headers(ON_DISK)), default=0)
         finished = [Finished(), *map(Finished.decode, memory.headers(FINISHED))]
         steps, at = max(each.steps for each in finished), max(each.at or 0.0 for each in finished)
-        return cls(directory, reported, job, good, on_disk, steps, at)
+        dropped = frozenset(msgspec.msgpack.decode(header, type=Version) for header in memory.headers(DROPPED))
+        return cls(directory, reported, job, good, on_disk, steps, at, dropped)
 
 
 class SaveNotes:
@@ -95,6 +98,10 @@ class SaveNotes:
     def good(self, versions: Collection[Version]) -> None:
         """Records which snapshots may be saved as an emergency checkpoint."""
         self._write(GOOD, msgspec.msgpack.encode(versions))
+
+    def dropped(self, version: Version) -> None:
+        """Records that this rank no longer has a good snapshot, because it needed the buffer."""
+        self._write(DROPPED, msgspec.msgpack.encode(version))
 
     def on_disk(self, step: int) -> None:
         """Records that ``step`` is saved, so that no emergency checkpoint is needed up to that step."""

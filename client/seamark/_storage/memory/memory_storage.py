@@ -168,7 +168,7 @@ class MemoryStorage(Storage):
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
             self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
-        self._staging = Staging(self.slots, self._sizing, self.budget, self._is_over)
+        self._staging = Staging(self.slots, self._sizing, self.budget, self._notes, self._is_over)
         self.attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:

@@ -16,6 +16,7 @@ from seamark._storage.memory.packing import Arrangement
 from seamark._storage.memory.retention import Kept
 from seamark._storage.memory.sizing import Sizing
 from seamark._storage.memory.slots import Slots, SnapshotSlot
+from seamark._storage.save_order import SaveNotes
 from seamark._torch.gpu import allow_calls_during_capture
 from seamark._worker.connection.notices import tell_user
 from seamark.failures.cuda import is_out_of_memory
@@ -29,10 +30,14 @@ class Staging:
     That thread is needed because a script's peak often comes in a long evaluation, during which the ranks don't vote.
 
     Args:
+        notes: tells the emergency checkpoint writer of a snapshot that is gone.
         is_over: whether a failure has given the buffers to a new attempt.
     """
 
-    def __init__(self, slots: Slots, sizing: Sizing, budget: MemoryBudget, is_over: Callable[[], bool]) -> None:
+    def __init__(
+        self, slots: Slots, sizing: Sizing, budget: MemoryBudget, notes: SaveNotes, is_over: Callable[[], bool]
+    ) -> None:
+        self._notes = notes
         self._slots, self._sizing, self._budget, self._is_over = slots, sizing, budget, is_over
         self._kept, self._lock = Kept(), threading.Lock()
         self._is_in_use = self._is_lent = self._has_dropped = self._is_watched = False
@@ -120,7 +125,9 @@ class Staging:
         try:
             yield
         finally:
-            self._has_dropped |= self._slots.count(newest) < had
+            if self._slots.count(newest) < had:
+                self._has_dropped = True
+                self._notes.dropped(newest[0])
 
     def _give_pins_back(self) -> None:
         """Unpins the buffers if CUDA has refused any rank of this host, because its limit may be one for all."""
