@@ -4,7 +4,7 @@ A trial puts it into a ``site-packages`` directory, so that Seamark does not tak
 counts are in files, which outlive the process.
 """
 
-import contextlib
+import ctypes
 import gc
 import json
 import os
@@ -37,6 +37,11 @@ def _append(name, text):
         return os.fstat(file).st_size
     finally:
         os.close(file)
+
+
+def _take(name):
+    """Removes a record, and returns whether it was there. Seamark would count ``os.unlink`` as the script's output."""
+    return ctypes.CDLL(None).unlink(os.fsencode(RECORDS / name)) == 0
 
 
 def _updates():
@@ -78,10 +83,9 @@ def _storages(tensors):
 
 def _record_source():
     """Records where the state has come from, if the last process was killed when it had a snapshot."""
-    if RANK == 0 and (mark := RECORDS / "had-snapshot").exists():
+    if RANK == 0 and _take("had-snapshot"):
         from seamark._worker.calls.running_calls import current_call
 
-        mark.unlink()
         _append("sources", f"{current_call().state_source}\n")
 
 
@@ -139,11 +143,9 @@ def _mock_disk():
 def _kill_write():
     from seamark import preemption
 
-    if not preemption.has_sigterm():
-        with contextlib.suppress(FileNotFoundError):
-            (RECORDS / "kills-write").unlink()
-            _append("killed-writes", "kill\n")
-            _kill()
+    if not preemption.has_sigterm() and _take("kills-write"):
+        _append("killed-writes", "kill\n")
+        _kill()
 
 
 def _kill():
