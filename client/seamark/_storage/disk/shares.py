@@ -51,7 +51,7 @@ def share_of_state(packed: Packed, contents: list[Content], version: Version, sh
     keys = packed.keys()
     checksums = gather({key: contents[number] for key, number in keys.items()})
     roles = roles_of(own_rank(), checksums, [RankHost("", "")] * version.ranks)
-    of_others = {number for key, number in keys.items() if not roles[key].saves}
+    of_others = {number for key, number in keys.items() if not roles[key].saves} | packed.aliases()
     own = [number for number, size in enumerate(packed.sizes) if size and number not in of_others]
     offsets, size = [ELSEWHERE] * len(contents), 0
     for number in own:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from seamark._state.checksums import ROW_BYTES, content_of
-from seamark._state.encoding import pack
+from seamark._state.encoding import is_dense, pack
 from seamark._state.finite import FLOATS
 from seamark._state.schema import KEYS, Content
 from seamark._storage.memory.description import ELSEWHERE, Entry
@@ -57,6 +57,15 @@ class Packed:
             for name, span in self.spans.items()
             for count, number in enumerate(n for n in range(span.start, span.stop) if self.sizes[n] >= SMALLEST_SHARED)
         }
+
+    def aliases(self) -> set[int]:
+        """Returns the indices of the large tensors that an earlier one has too, as a kept ``state_dict`` does."""
+        large = [
+            (number, tensor) for number, tensor in enumerate(self.tensors) if self.sizes[number] >= SMALLEST_SHARED
+        ]
+        places = {number: (each.get_device(), each.data_ptr(), each.nbytes) for number, each in large if is_dense(each)}
+        first = {place: number for number, place in reversed(places.items())}
+        return {number for number, place in places.items() if first[place] != number}
 
     def numbers_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Returns, by name, the index of each given tensor that is part of this state."""
@@ -145,6 +154,9 @@ class Arrangement:
         """The size of the tensors that the ranks have not compared yet, and so all store."""
         self.entries = [name for name, span in packed.spans.items() for _ in range(span.start, span.stop)]
         """The name of the entry that each tensor belongs to, by tensor index."""
+        self.aliases = packed.aliases()
+        # A tensor is found by its checksum, so the first of its names has the bytes for all.
+        by_number |= dict.fromkeys(self.aliases, Role(stores=False))
         wanted, own = set(searched), Role()
         runs: dict[tuple[Treatment, int], list[int]] = {}
         for number, (tensor, size) in enumerate(zip(packed.tensors, self.sizes, strict=True)):
@@ -192,4 +204,4 @@ class Arrangement:
 
 def _signature(packed: Packed, *rest: object) -> tuple[object, ...]:
     types, devices = [tensor.dtype for tensor in packed.tensors], list(map(torch.Tensor.get_device, packed.tensors))
-    return packed.spans, packed.sizes, types, devices, *rest
+    return packed.spans, packed.sizes, types, devices, packed.aliases(), *rest

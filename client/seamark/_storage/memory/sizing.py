@@ -59,7 +59,8 @@ class Sizing:
         self._reserved = self._reserved or arrangement.size
         self._largest = max(self._largest, arrangement.size)
         assumed_away = arrangement.gradient_bytes if self.is_first else 0
-        repeated = sum(key.size for key in arrangement.keys if key in roles and roles[key].first != own_rank())
+        of_others = {at for key, at in arrangement.keys.items() if key in roles and roles[key].first != own_rank()}
+        repeated = sum(arrangement.sizes[number] for number in of_others | arrangement.aliases)
         is_free = self.must_not_wait or not arrangement.is_large
         self._need = self._need._replace(
             stored=self._largest - assumed_away,

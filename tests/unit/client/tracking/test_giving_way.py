@@ -17,6 +17,7 @@ from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._storage.memory import budget, copying, packing
 from seamark._storage.memory.slots import slots_in
+from seamark._storage.save_order import SaveOrder
 from support.one_rank import end_job, new_process
 from support.standalone import wait_for
 
@@ -92,6 +93,24 @@ def test_snapshots_stay_within_their_room_whatever_the_first_gradients_need(
     assert train(None) == (plain, first)
 
 
+def test_a_tensor_with_two_names_is_held_once_and_comes_back_under_both(memory):
+    def count(until):
+        new_process()
+        weights = torch.zeros(int(STATE_MEGABYTES * 2**18))
+        first, second = {"weights": weights}, {"weights": weights.detach()}
+        for step in (state := seamark.track(None, max_overhead=None, first=first, second=second)).steps(8):
+            first["weights"] += 1
+            state._run.snapshots.last_vote()
+            if step == until:
+                raise Fault
+        return first["weights"].unique().tolist(), second["weights"].unique().tolist()
+
+    with pytest.raises(Fault):
+        count(5)
+    assert held(memory) <= 2.1
+    assert count(None) == ([8.0], [8.0])
+
+
 def test_the_reserve_for_a_growing_state_costs_no_protection(memory, monkeypatch, caplog):
     monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "52")
     new_process()
@@ -118,6 +137,7 @@ def test_a_failure_in_the_only_buffer_falls_back_to_the_checkpoint(memory, room,
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         train(tmp_path, then=break_the_next_copy, save_every=0)
     saved = max(Directory(str(tmp_path)).steps(()))
+    assert {version.step for version in SaveOrder.read(memory.within("0")).dropped} == {saved}
     assert not any(slot.version for slot in slots_in(memory.within("0"))[0])
     assert train(tmp_path) == (plain, saved)
 
