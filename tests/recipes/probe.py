@@ -4,6 +4,7 @@ A trial puts it into a ``site-packages`` directory, so that Seamark does not tak
 counts are in files, which outlive the process.
 """
 
+import contextlib
 import ctypes
 import gc
 import json
@@ -150,7 +151,8 @@ def _kill_write():
 
 def _kill():
     if _has_had_time_for_snapshot():
-        os.close(os.open(RECORDS / "had-snapshot", os.O_CREAT))
+        with contextlib.suppress(FileExistsError):
+            os.mknod(RECORDS / "had-snapshot")
     os.kill(os.getpid(), signal.SIGKILL)
 
 
