@@ -172,7 +172,7 @@ class Baseline:
         self.left_out: dict[Path, None] = {}
         self._waiting: deque[Node] = deque()
         self._unread: list[Node] = []
-        """The objects at which the walk has stopped, and below which nobody has looked for models yet."""
+        """The objects at which the walk has stopped, and which the search for models has not visited yet."""
         self._ways: Collection[int] = ()
         """As ``ModelSearch.ways``, during the walk."""
         self._counted = 0

@@ -23,7 +23,7 @@ from seamark._worker.host.host_memory import SNAPSHOT, HostMemory, host_memory
 NEGLIGIBLE = 16 << 20
 """The bytes below which snapshots are not to blame for a lack of memory."""
 RESERVE, LAST_RESERVE = 1 / 4, 1 / 32
-"""The free memory, relative to the snapshots, below which they give way, and no longer wait to be saved."""
+"""Thresholds of free memory, as fractions of the snapshots' size: for freeing them, and for doing so unsaved."""
 FASTEST_GROWTH = 10e9
 """The bytes per second by which a script's memory is assumed to grow at most."""
 SHORTEST_LOOK, LONGEST_LOOK = 0.05, 5.0
