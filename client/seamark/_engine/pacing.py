@@ -24,7 +24,11 @@ LEAST_CHARGE = 0.01
 """The seconds of `CREDIT` that a cheaper snapshot uses up. A run of hundreds of steps is no short test, and the check
 of its resume needs more than one repeated step."""
 VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
-"""The maximum seconds and steps between votes, which bound how long it takes all ranks to learn of SIGTERM."""
+"""The maximum seconds and steps between votes while something is under way, such as a write or a verdict."""
+CALM_VOTE_EVERY = 60.0
+"""The maximum seconds between votes otherwise. A rank that needs one sooner, as after SIGTERM, rings (``bell.py``)."""
+BACK_OFF = 4
+"""The factor by which the distance between votes grows."""
 LONG_STEP = 2.0
 """A step that takes this many seconds, and five times the usual step time, probably includes an evaluation."""
 MOST_EXTRAS = 4
@@ -216,7 +220,7 @@ class Pacing:
         if batches_left is not None:
             used, self._batches_left = self._batches_left - batches_left, batches_left
             self._epochs += used < 0
-            if used > 0 and (self._epochs <= FOLLOWED_EPOCHS or self.is_in_last_epoch):
+            if used > 0 and self._follows_epoch:
                 last = step + batches_left * stretch.steps // used
                 self._end_of_epoch = last, last + 1
 
@@ -235,15 +239,39 @@ class Pacing:
             return StepPlan(step + 1, step + 1)
         due = step + max(1, math.ceil((self.interval - self._since_snapshot) / self.step_seconds))
         snapshot = min([due, *(extra for extra in self._extra_steps(step) if extra > step)]) if is_needed else NEVER
-        # The host may have run ahead of its GPU for a few steps, so the distance only grows by degrees.
+        return StepPlan(min(snapshot, step + min(self._steps_in(VOTE_EVERY), MOST_STEPS_WITHOUT_VOTE)), snapshot)
+
+    def calm_vote(self, step: int, plan: StepPlan, until_save: float) -> int:
+        """Returns the step of the next vote in place of ``plan.vote``, if the vote at ``step`` shows nothing under way.
+
+        ``until_save`` is the seconds until a checkpoint is due.
+        """
+        # The first votes measure the cost. Two in one epoch show where it ends.
+        is_measuring = self._votes_without_snapshot <= len(self._stretches)
+        seeks_end = self._batches_left > 0 and self._follows_epoch and max(self._end_of_epoch, default=0) < step
+        if not self._stretches or is_measuring or seeks_end:
+            return plan.vote
+        seconds = min((BACK_OFF - 1) * self._since_snapshot, until_save, CALM_VOTE_EVERY)
+        return max(plan.vote, min(plan.snapshot, step + self._steps_in(seconds)))
+
+    def _steps_in(self, seconds: float) -> int:
         last = self._stretches[-1]
-        distance = min(int(VOTE_EVERY * last.steps / max(last.seconds, 1e-6)), 4 * last.steps, MOST_STEPS_WITHOUT_VOTE)
-        return StepPlan(min(snapshot, step + max(distance, 1)), snapshot)
+        # The host may have run ahead of its GPU for a few steps, so the distance only grows by degrees.
+        return max(1, min(int(seconds * last.steps / max(last.seconds, 1e-6)), BACK_OFF * last.steps))
+
+    @property
+    def _follows_epoch(self) -> bool:
+        return self._epochs <= FOLLOWED_EPOCHS or self.is_in_last_epoch
+
+    @property
+    def has_extra(self) -> bool:
+        """Whether a snapshot ahead of the interval is affordable."""
+        return self._extras >= 1
 
     def _extra_steps(self, step: int) -> Iterator[int]:
-        if self._extras >= 1 and self.is_asked:
+        if self.has_extra and self.is_asked:
             yield step + 1
-        if self._extras >= 1 and self.share == "auto":
+        if self.has_extra and self.share == "auto":
             yield from (*self._long_steps, *self._end_of_epoch, *(saving + 1 for saving in self._checkpoints))
 
     def summary(self, *, state: int, memory: int, saves: int, has_replicas: bool) -> str:

@@ -1,7 +1,7 @@
 """Takes and checks the planned snapshots, and runs the votes, in which the ranks sum their status flags.
 
 Between votes, steps are only counted. A background thread finishes and checks the copy, and runs the vote, whose result
-is needed one step later.
+is needed one step later. While nothing is under way, the votes back off. A rank that needs one rings the `Bell`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Protocol
 import torch
 
 from seamark._base.exceptions import RestartAbort
-from seamark._engine.bad_steps.guard import StateCheck, StepGuard
-from seamark._engine.pacing import NEVER, StepPlan
-from seamark._engine.stalls import STALL_SECONDS, Stalls
+from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuard
+from seamark._engine.bell import PATIENCE, Bell, Promise, Rounds
+from seamark._engine.pacing import CALM_VOTE_EVERY, NEVER, StepPlan
 from seamark._engine.step_clock import StepClock, Stopwatch
 from seamark._state.loop_state import LoopState
 from seamark._state.trained import stable_entries, trained_tensors
@@ -30,6 +30,7 @@ from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
+from seamark._torch.job_store import SharedStore, shared_store
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.calls.call import Call
@@ -40,6 +41,8 @@ from seamark.failures.cuda import is_out_of_memory
 
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""
+LONGEST_BETWEEN_RINGS = 16.0
+"""The most seconds between two rings of a rank whose loop has ended, and that waits for the others."""
 
 
 class Follower(Protocol):
@@ -63,7 +66,7 @@ class Snapshots:
         disk: saves a snapshot as a checkpoint when a rank votes ``disk_is_due``.
         guard: checks each state before it is kept.
         clock: provides the pacing, which decides which steps get a snapshot.
-        running_step: as for `Stalls`.
+        position: as for `Bell`.
 
     Attributes:
         voting: the thread that holds the votes.
@@ -84,7 +87,7 @@ class Snapshots:
         disk: DiskStorage | None,
         guard: StepGuard,
         clock: StepClock,
-        running_step: Callable[[], int | None],
+        position: Callable[[], tuple[int, bool]],
     ) -> None:
         self._call, self.memory, self._disk, self._guard = call, memory, disk, guard
         self.next_save_at = math.inf
@@ -92,13 +95,15 @@ class Snapshots:
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
-        self._running_step = running_step
-        self._stalls: Stalls | None = None
+        self._position = position
+        self._bell: Bell | None = None
+        self._store: SharedStore | None = None
+        self._left_loops = 0
         self.failed_step = self.last_step = self.voted_at = -1
         self.follower: weakref.ref[Follower] | None = None
         self.refusal = ""
         self.voting: Background[Vote] | None = None
-        self.has_replicas = self._asks = self._is_owed = False
+        self.has_replicas = self._asks = self._is_owed = self._is_vote_far = False
         self.holds: set[str] = set()
 
     @property
@@ -135,25 +140,33 @@ class Snapshots:
         """
         has_saved, plan = self._clock.before_step(step, seconds), self._plan
         self._asks |= has_saved and self._rank > 0 and self._pacing.share == "auto"
-        # A single rank need not wait for the step on which the ranks have agreed.
-        has_vote = step >= plan.vote or self._is_needed(step) or (self._ranks == 1 and (has_saved or has_sigterm()))
+        # The origin of a NaN would be forgotten by the next vote.
+        self._guard.watch_gradient(is_wanted=not self._is_vote_far)
+        has_vote = step >= plan.vote or self._is_needed(step)
+        if self._bell or not has_vote:
+            bell = self._open_bell()
+            wants_snapshot = has_saved and self._pacing.share == "auto" and self._pacing.has_extra
+            needs_vote = has_sigterm() or wants_snapshot or self.memory.needs_vote or bell.is_overdue
+            has_vote |= bell.has_vote(step, rings=needs_vote and not has_vote)
         # Any vote may show SIGTERM, and so lead to a snapshot in the next step.
         STEPS.is_observed = has_vote or plan.snapshot - step <= LEAD or self._is_needed(step + 1)
-        if not has_vote and self._ranks > 1:
-            self._watch_stalls().has_voted = False
         return has_vote
 
     def next_step(self, step: int) -> int:
         """Returns the next step that has a vote or observes the loaders. Call it only if ``step`` has no vote."""
         failed = self.failed_step if self.failed_step > step else NEVER
-        return max(
-            step + 1, min(self._plan.vote, self._plan.snapshot - LEAD, failed - 1, self._guard.next_step(step) - 1)
-        )
+        vote = min([self._plan.vote, *(self._bell.steps if self._bell else ())])
+        # A round may have been void.
+        if has_sigterm() or self.memory.needs_vote or (self._bell and self._bell.is_overdue):
+            vote = step
+        return max(step + 1, min(vote, self._plan.snapshot - LEAD, failed - 1, self._guard.next_step(step) - 1))
 
-    def expect_no_step(self) -> None:
-        """Stops reporting a stall in the latest step, because a vote or the end of the loop has followed it."""
-        if self._stalls:
-            self._stalls.has_voted = True
+    def leave_loop(self) -> None:
+        """Closes the bell, because the script may destroy the process group next. Another loop gets a new one."""
+        self._left_loops += 1
+        if self._bell:
+            self._close_bell()
+            self._bell = None
 
     def is_planned(self, step: int) -> bool:
         """Returns whether a snapshot is planned at ``step``, not counting snapshots taken only for a checkpoint."""
@@ -170,16 +183,24 @@ class Snapshots:
 
     def is_left_behind(self, step: int) -> bool:
         """Waits for the vote on the end of a loop. Returns True instead if another rank is stuck in a further step."""
-        while self._ranks > 1 and self.voting and not self.voting.ends_within(STALL_SECONDS):
-            if self._watch_stalls().has_rank_in(step) and self.voting.is_busy:
+        pause = PATIENCE
+        while self._ranks > 1 and self.voting and not self.voting.ends_within(pause):
+            bell = self._open_bell()
+            bell.ring()
+            if not self.voting.ends_within(PATIENCE) and bell.highest > Promise(step + 1, is_in_step=False):
                 return True
+            pause = min(2 * pause, LONGEST_BETWEEN_RINGS)
         return False
 
-    def _watch_stalls(self) -> Stalls:
-        if self._stalls is None:
+    def _open_bell(self) -> Bell:
+        if self._bell is None:
+            name = f"{self.memory.attempt}/{self._left_loops}"
+            rounds = Rounds(name, self._rank, self._ranks, *self._store) if self._store else None
+            # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
             with self._call.fence.atomic():
-                self._stalls = Stalls(self.memory.attempt, self._running_step)
-        return self._stalls
+                self._bell = Bell(rounds, self._position, math.inf if self._rank else 2 * CALM_VOTE_EVERY)
+                self._close_bell = weakref.finalize(self, self._bell.close)
+        return self._bell
 
     def _is_needed(self, step: int) -> bool:
         return step == self.failed_step or self._guard.needs(step)
@@ -205,11 +226,13 @@ class Snapshots:
         memory = self.memory
         if self.voting is None:
             memory.open(step)
+            self._store = shared_store() if self._ranks > 1 else None
             with self._call.fence.atomic():
                 self.voting = Background("seamark-snapshots")
         last, self.voted_at = self.last_vote(), step
-        self.expect_no_step()
         if not own.loop_ends:
+            if self._bell:
+                self._bell.note_vote()
             self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
             self._clock.before_vote(step, state.batches_left() if state else None)
             self._warn_of_plan()
@@ -277,8 +300,12 @@ class Snapshots:
             self._pacing.is_asked = True
         plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self.memory.outlives and not has_failed())
         asks, self._asks = self._asks and not has_snapshot, False
-        own = own._replace(asks=asks, microseconds=int(1e6 * self._pacing.own_cost))
-        return own if self._rank else own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot)
+        watches = bool(self.holds) or (self._bell is not None and self._bell.is_deaf)
+        own = own._replace(asks=asks, watches=watches, microseconds=int(1e6 * self._pacing.own_cost))
+        if self._rank:
+            return own
+        calm_vote = self._pacing.calm_vote(step, plan, self.next_save_at - time.monotonic())
+        return own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot, calm_vote=calm_vote)
 
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
         """Adopts rank 0's plan. All ranks adjust it identically, based on the result of the vote."""
@@ -287,6 +314,8 @@ class Snapshots:
             pacing.slots, pacing.outlives = memory.room.slots, memory.outlives
         next_vote, next_snapshot = self._plan if vote.loop_ends else (vote.next_vote, vote.next_snapshot)
         if not vote.loop_ends:
+            if vote.is_calm and not (memory.kept.sending or memory.kept.writing or memory.needs_plan or self._is_owed):
+                next_vote = vote.calm_vote
             pacing.mean_cost = vote.microseconds / 1e6 / self._ranks
             is_missed = is_wanted and memory.has_room and bool(vote.missing or vote.unequal)
             # These causes pass, so the snapshot need not wait for another interval.
@@ -302,6 +331,8 @@ class Snapshots:
             # That snapshot begins with another collective, which must not meet the vote of a rank whose loop has ended.
             next_vote = min(next_vote, next_snapshot - 1)
         self._plan = StepPlan(next_vote, next_snapshot)
+        if not vote.loop_ends:
+            self._is_vote_far = next_vote - step > MOST_GRADIENTS
         if self._rank == 0:
             cost = pacing.cost if memory.has_room else 0.0
             left = math.ceil(max(self.next_save_at - time.monotonic(), 0)) if self.next_save_at < 1e12 else -1

@@ -61,7 +61,7 @@ from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch.background import EXIT_PATIENCE
-from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
+from seamark._torch.group import barrier, gather, on_all_ranks, own_rank, world_size
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.calls.call import Call
@@ -227,7 +227,7 @@ class TrainingRun:
         self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds, pacing.longest)
         own = weakref.proxy(self)
         self.snapshots = Snapshots(
-            self.call, self._memory, self._disk, self.guard, clock, lambda: own.step if own.is_in_step else None
+            self.call, self._memory, self._disk, self.guard, clock, lambda: (own.step, own.is_in_step)
         )
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
@@ -369,7 +369,7 @@ class TrainingRun:
         if self.probe:
             self.probe.cancel()
         if "snapshots" in vars(self):
-            self.snapshots.expect_no_step()
+            self.snapshots.leave_loop()
         if not self.exits:
             end_at_sigterm()
 
@@ -758,7 +758,7 @@ class TrainingRun:
         if self.stops:
             self.stops = False
             # The end of this rank would interrupt the others while they write.
-            gather(None)
+            barrier()
             if has_got_sigterm():
                 report_save(None, step)
             self._exit_at_sigterm(step, SAVED)

@@ -21,7 +21,7 @@ from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.memory.sharing import own_host
 from seamark._storage.save_order import FINISHED, Finished, SaveNotes
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import report_found, some, tell_user
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.host.launched import rank_memory
@@ -223,7 +223,7 @@ class OpenTraining:
             # The first save explains a directory that can't be written.
             with contextlib.suppress(OSError):
                 probe = stack.enter_context(directory.probe()) if own_rank() == 0 else None
-            probe, looks = gather(probe)[0], self._hosts.index(own_host()) == own_rank()
+            probe, looks = of_rank(0, probe), self._hosts.index(own_host()) == own_rank()
             blind = [*filter(None, gather(own_host() if probe and looks and not directory.sees(probe) else ""))]
         self._training = self._training._replace(is_shared=not blind)
         if blind and own_rank() == 0:

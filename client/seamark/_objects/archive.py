@@ -82,9 +82,9 @@ class Archive:
         found = _manifests(objects).items()
         return {each: at for each, at in found if each.owner >= number or str(each) in self._inherited[key]}
 
-    def open(self, upload: Upload) -> ChunkedFile:
+    def open(self, upload: Upload, head: bytes = b"") -> ChunkedFile:
         """Opens an uploaded file by reading its manifest. Raises ``DamagedObject`` if that is missing or invalid."""
-        return ChunkedFile(self.store, f"{upload}.json", f"{CHUNKS}/{upload}")
+        return ChunkedFile(self.store, f"{upload}.json", f"{CHUNKS}/{upload}", head)
 
     def begun(self) -> list[Upload]:
         """Returns the uploads that have any chunks, whether published or not."""

@@ -37,6 +37,13 @@ class ChunkManifest(msgspec.Struct):
     header: str
 
 
+class Head(msgspec.Struct, array_like=True):
+    """The manifest and the header of a file, as one process passes them to others."""
+
+    manifest: bytes
+    header: bytes
+
+
 class SharedBytes(Protocol):
     """Memory that several processes fill together. Each range has one writer at a time.
 
@@ -73,15 +80,20 @@ def upload(store: ObjectStore, folder: str, header: bytes, pieces: Iterable[Piec
 class ChunkedFile:
     """Lazily reads a file that is stored as chunks. Only fetched chunks use memory.
 
+    Args:
+        head: the result of `head` in another process, which saves two requests.
+
     Attributes:
         on_progress: called with the size of each downloaded chunk.
     """
 
-    def __init__(self, store: ObjectStore, manifest: str, folder: str) -> None:
+    def __init__(self, store: ObjectStore, manifest: str, folder: str, head: bytes = b"") -> None:
         self._store, self._folder, self._fetched = store, folder, set[int]()
+        self._head = msgspec.msgpack.decode(head, type=Head) if head else None
         self.on_progress: Callable[[int], object] = bool
         try:
-            self._manifest = found = msgspec.json.decode(store.get(manifest), type=ChunkManifest)
+            text = self._head.manifest if self._head else store.get(manifest)
+            self._manifest = found = msgspec.json.decode(text, type=ChunkManifest)
         except (FileNotFoundError, msgspec.DecodeError) as error:
             raise DamagedObject(f"{store.location}/{manifest} is not a valid manifest ({error})") from None
         if found.format != 1:
@@ -103,7 +115,13 @@ class ChunkedFile:
 
     def header(self) -> bytes:
         """Reads the header."""
+        if self._head:
+            return self._head.header
         return bytes(self._checked(HEADER, self._store.begin_get(f"{self._folder}/{HEADER}"), self._manifest.header))
+
+    def head(self) -> bytes:
+        """Reads the header, and returns it with the manifest as an encoded `Head`."""
+        return msgspec.msgpack.encode(Head(msgspec.json.encode(self._manifest), self.header()))
 
     def fetch(self, offset: int, size: int) -> None:
         """Downloads and verifies the chunks that cover a byte range of ``data``."""

@@ -92,7 +92,7 @@ class Buffers:
         fitting = {key for key, layout in self._shared.items() if key in current and _layout(current[key]) == layout}
         if self._shared:
             # The message has the same size on all ranks, also if a buffer has changed its size on some of them.
-            broadcast([current[key].detach() if key in fitting else self._zeros(key) for key in self._shared], 0)
+            broadcast([current[key].detach() if key in fitting else self._zeros(key) for key in self._shared])
         return len(fitting) == len(self._shared) and not self._changed(current, but=fitting)
 
     def share_new_changes(self) -> None:

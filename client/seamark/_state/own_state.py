@@ -20,7 +20,7 @@ from seamark._state.checksums import hash_bytes
 from seamark._state.encoding import NotCopied, from_bytes, memory_of, to_bytes
 from seamark._state.random_numbers import RANDOM_NUMBERS
 from seamark._state.stateful import Value
-from seamark._torch.group import gather
+from seamark._torch.group import gather, of_rank
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
 
@@ -181,7 +181,7 @@ class OwnState:
         has_saved = gather(bool(saved))
         copies = {}
         if any(has_saved):
-            copies = gather(saved if self._rank == has_saved.index(True) else None)[has_saved.index(True)]
+            copies = of_rank(has_saved.index(True), saved)
         own = {name: ranks[self._rank % len(ranks)] for name, ranks in copies.items() if name in self._objects}
         self._load({name: bytes(memory_of(data)) for name, data in own.items() if data is not None})
         if self._rank == 0 and (moved := [name for name in own if len(copies[name]) != dist.get_world_size()]):

@@ -15,7 +15,8 @@ import torch.distributed as dist
 
 from seamark._state.checksums import content_of
 from seamark._state.encoding import bytes_of, pack, unpack
-from seamark._torch.group import host_group, own_rank
+from seamark._torch import collectives
+from seamark._torch.group import connect, host_group, own_rank
 
 MESSAGE_BYTES = 32 << 20
 """The chunk size for large tensors. Small tensors are batched, as about 100 separate messages took 0.1 to 0.9 s."""
@@ -50,6 +51,7 @@ def exchange(
 def send_state(state: object, to: int) -> None:
     """Sends a packed state to rank ``to``, which receives it with a `Receiver`."""
     skeleton, tensors = pack(state)
+    connect([to])
     header = torch.frombuffer(bytearray(msgpack.packb(skeleton)), dtype=torch.uint8)
     _send_number(len(header), to)
     _send(header, to)
@@ -77,6 +79,7 @@ class Receiver:
 
     def __init__(self, source: int, parameters: Mapping[str, Mapping[str, torch.Tensor]] | None = None) -> None:
         self._source = source
+        connect([source])
         header = _receive(torch.empty(_receive_number(source), dtype=torch.uint8, device="cpu"), source)
         skeleton = msgpack.unpackb(header.numpy().tobytes())
         # The kernel allocates the pages of these tensors only when they are first written.
@@ -124,11 +127,11 @@ class Receiver:
         return [(pieces, message, dist.irecv(message, self._source, group=host_group())) for pieces, message in group]
 
 
-def broadcast(tensors: list[torch.Tensor], source: int) -> None:
-    """Broadcasts ``tensors`` in place from rank ``source``, as a single message."""
+def broadcast(tensors: list[torch.Tensor]) -> None:
+    """Broadcasts ``tensors`` in place from rank 0, as a single message."""
     pieces = [bytes_of(tensor) for tensor in tensors]
     message = _joined(pieces)
-    dist.broadcast(message, source, group=host_group())
+    collectives.broadcast(host_group(), message)
     # One copy to the GPU costs less than one for each tensor.
     arrived = message.to(tensors[0].device)
     for tensor, received in zip(tensors, arrived.split([len(piece) for piece in pieces]), strict=True):

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import itertools
 import mmap
 import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import xxhash
 
@@ -23,7 +24,7 @@ from seamark._base.job_settings import SNAPSHOT_MEGABYTES
 from seamark._base.system_calls import memfd_create
 from seamark._storage.memory.budget import NEGLIGIBLE, allowance
 from seamark._storage.memory.sharing import own_host
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import barrier, gather, own_rank
 
 _MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000
 _mmap = ctypes.CDLL(None, use_errno=True).mmap
@@ -113,6 +114,35 @@ class Region:
         if is_filled:
             os.pwrite(self._descriptor, b"\1", self._marks + start)
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, self._marks + start)
+
+
+def read_once(names: Collection[str], read: Callable[[str], bytes]) -> dict[str, bytes]:
+    """Has the ranks of each host take turns to ``read`` small items, and returns them by name. Collective.
+
+    A rank that can't use the host's file gets only the items that it has read itself.
+    """
+    ordered = sorted(names)
+    own = own_host(), xxhash.xxh3_64_intdigest(repr(ordered).encode())
+    near = [rank for rank, other in enumerate(gather(own)) if other == own]
+    found = {name: read(name) for name in ordered[near.index(own_rank()) :: len(near)]}
+    told = gather([len(data) for data in found.values()])
+    sizes = [told[near[number % len(near)]][number // len(near)] for number in range(len(ordered))]
+    starts = [0, *itertools.accumulate(sizes)]
+    region = HostInbox({repr(own): starts[-1]}, starts[-1]).region(repr(own))
+    places = {name: (start, size) for name, start, size in zip(ordered, starts, sizes, strict=False) if size}
+    for name in places.keys() & found.keys():
+        start, size = places[name]
+        if region.claim(start, size, waits=True):
+            region.writable[start : start + size] = found[name]
+            region.release(start, is_filled=True)
+    barrier()
+    for name in places.keys() - found.keys():
+        start, size = places[name]
+        if region.claim(start, size, waits=True):
+            region.release(start, is_filled=False)
+        else:
+            found[name] = bytes(region.readable[start : start + size])
+    return found
 
 
 def _new_file(needed: int, size: int) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import weakref
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -14,6 +15,14 @@ DDP_BROADCAST = "_distributed_broadcast_coalesced"
 """The method in which DDP sends the buffers of a model."""
 OWN_GROUPS = "seamark"
 """The prefix of the descriptions of Seamark's own process groups."""
+
+_own_counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+"""The number of collectives in each of Seamark's groups. torch sees only their messages, and counts none."""
+
+
+def count_own_collective(group: Any) -> None:
+    """Counts a collective of ``collectives.py``, so that a hang in it shows which rank is behind."""
+    _own_counts[group] = _own_counts.get(group, 0) + 1
 
 
 def group_names() -> dict[Any, str]:
@@ -29,6 +38,9 @@ def last_collectives(max_groups: int) -> dict[str, tuple[int, str]]:
     names = _names_of_collectives()
     found = {}
     for group, name in list(group_names().items())[:max_groups]:
+        if getattr(group, "group_desc", "").startswith(OWN_GROUPS):
+            found[name] = _own_counts.get(group, 0), "all_reduce"
+            continue
         try:
             number = int(group._get_sequence_number_for_group())
         except (AttributeError, RuntimeError):
@@ -42,6 +54,7 @@ def collectives_issued() -> int:
     """Returns the number of collectives that this rank has issued in all its process groups."""
     total = 0
     for group in group_names():
+        total += _own_counts.get(group, 0)
         # Some backends don't count.
         with suppress(AttributeError, RuntimeError):
             total += int(group._get_sequence_number_for_group())

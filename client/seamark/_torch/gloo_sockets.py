@@ -17,8 +17,8 @@ import socket
 import stat
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, NamedTuple
+from contextlib import ExitStack, contextmanager
+from typing import Any, ClassVar, NamedTuple
 
 from seamark._base.patching import Undo, patch
 
@@ -88,21 +88,22 @@ class GlooLoop(NamedTuple):
 
 
 class Creation:
-    """The creation of a group of ``size`` ranks by the calling thread."""
+    """The creation of a group of ``size`` ranks by the calling thread, or of a connection in the given ``loops``."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, loops: list[GlooLoop] | None = None) -> None:
         self.size = size
         self.thread = threading.get_ident()
-        self._before = frozenset(s.inode for s in open_sockets())
+        self._before = frozenset(s.inode for s in (open_sockets() if loops is None else ()))
         self._born: frozenset[int] | None = None
-        self._loops: list[GlooLoop] | None = None
+        self._loops = loops
 
     def end(self) -> None:
         """Note the end of the creation, so that later sockets don't count for it.
 
         The event loops are looked up later. That takes a millisecond, and the ranks wait for the group.
         """
-        self._born = frozenset(s.inode for s in open_sockets()) - self._before
+        if self._loops is None:
+            self._born = frozenset(s.inode for s in open_sockets()) - self._before
 
     def loops(self) -> list[GlooLoop]:
         """The event loops that have appeared since the creation began."""
@@ -126,6 +127,8 @@ class GroupWatch:
     if it failed or was refused. An interrupt of the thread can come between the end of a creation and ``ends``.
     """
 
+    _installed: ClassVar[list[GroupWatch]] = []
+
     def __init__(self, begins: Callable[[Creation], None], ends: Callable[[Creation, Any], None]) -> None:
         self._begins = begins
         self._ends = ends
@@ -142,11 +145,25 @@ class GroupWatch:
         # Older versions can split only NCCL groups, which are found in torch's registry.
         if hasattr(c10d.ProcessGroup, "split_group"):
             self._hook(c10d.ProcessGroup, "split_group", lambda parent, ranks, *_, **__: len(ranks))
+        self._installed.append(self)
 
     def uninstall(self) -> None:
         """Restore torch's own constructors. Existing groups are left alone."""
+        if self in self._installed:
+            self._installed.remove(self)
         while self._undo:
             self._undo.pop()()
+
+    @classmethod
+    @contextmanager
+    def connecting(cls, size: int, loops: list[GlooLoop]) -> Iterator[None]:
+        """Has a block count as a creation, because Gloo waits in it for a peer that connects on first use."""
+        creation = Creation(size, loops)
+        with ExitStack() as stack:
+            for watch in list(cls._installed):
+                stack.callback(watch._ends, creation, None)
+                watch._begins(creation)
+            yield
 
     def _hook(self, owner: Any, name: str, size: Callable[..., int]) -> None:
         original = getattr(owner, name)

@@ -2,6 +2,9 @@
 
 Over NCCL, a second fault would block the ranks while they make a communicator, and an abort would leave wrong bytes
 without an error. NCCL would also need ``torch.cuda.set_device``.
+
+A rank connects only to its neighbours in a tree (``collectives.py``), and to the ranks with which it exchanges a state.
+Before torch 2.8, Gloo itself connects every two ranks.
 """
 
 from __future__ import annotations
@@ -12,18 +15,23 @@ import io
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 
 from seamark._base.patching import patch
-from seamark._torch import communicators, nccl
+from seamark._base.rank_tree import Decision, Reduction, Runs, column_sums, neighbours_of
+from seamark._torch import collectives, communicators, nccl
 from seamark._torch.distributed import OWN_GROUPS
-from seamark._torch.gloo_sockets import Creation
+from seamark._torch.gloo_sockets import Creation, GlooLoop, GroupWatch
 from seamark._torch.init_again import destroy_without_deadlock
-from seamark._torch.membership import check_members, job_secret
+from seamark._torch.membership import check_peer, job_secret, warn_of_relay
+
+T = TypeVar("T")
+Answer = TypeVar("Answer")
 
 DESCRIPTION = OWN_GROUPS
 BACKGROUND = f"{OWN_GROUPS} snapshots"
@@ -33,9 +41,19 @@ TIMEOUT = timedelta(days=1)
 It is long because a rank may evaluate for hours while the others wait for its vote. Hangs are detected separately.
 """
 
+
+@dataclass
+class _Links:
+    """The event loops of one of Seamark's groups, the peers that are checked, and whether a relay was reported."""
+
+    loops: list[GlooLoop]
+    peers: set[int] = field(default_factory=set)
+    is_relayed: bool = False
+
+
 _owners: dict[str, weakref.ref[object]] = {}
 """A weak reference to the owner of each background group, keyed by group name."""
-_usable: weakref.WeakSet[Any] = weakref.WeakSet()
+_usable: weakref.WeakKeyDictionary[Any, _Links] = weakref.WeakKeyDictionary()
 """Seamark's usable process groups. Excludes groups that failed the membership check, which torch still lists."""
 
 # A keeper does this for its own workers, but not for the ranks of another launcher.
@@ -66,19 +84,21 @@ def host_group() -> Any:
     return next(iter(_own_groups(DESCRIPTION)), None) or _new_group(DESCRIPTION)
 
 
-def group_for(owner: object, interface: str = "") -> Any:
+def group_for(owner: object, interface: str = "", peers: Iterable[int] = ()) -> Any:
     """Creates a process group for a background thread, or returns None for a single rank.
 
     Must be called on all ranks. Once ``owner`` is freed, the next call destroys the group. ``interface`` selects a
-    network interface other than the default.
+    network interface other than the default. ``peers`` is as for `connect`.
     """
     for group in _own_groups(BACKGROUND):
         if _owners[group.group_name]() is None:
             dist.destroy_process_group(group)
     if world_size() == 1:
         return None
-    with _gloo_on(interface) if interface else contextlib.nullcontext():
+    # ``new_group`` ignores Gloo's options.
+    with _variable("GLOO_SOCKET_IFNAME", interface) if interface else contextlib.nullcontext():
         group = _new_group(BACKGROUND)
+        connect(peers, group)
     _owners[group.group_name] = weakref.ref(owner)
     return group
 
@@ -97,12 +117,11 @@ def _own_groups(description: str) -> list[Any]:
 
 
 @contextlib.contextmanager
-def _gloo_on(interface: str) -> Iterator[None]:
-    """Sets ``GLOO_SOCKET_IFNAME`` within the block, because ``new_group`` ignores Gloo options."""
-    variable = "GLOO_SOCKET_IFNAME"
+def _variable(variable: str, value: str) -> Iterator[None]:
+    """Sets an environment variable within the block."""
     before = os.environ.get(variable)
     try:
-        os.environ[variable] = interface
+        os.environ[variable] = value
         yield
     finally:
         if before is None:
@@ -123,35 +142,88 @@ def seconds_of_own_groups() -> float:
 def _new_group(description: str) -> Any:
     # At the level DETAIL, torch compares the ranks' counts of operations, which differ once two have sent a state.
     level = dist.get_debug_level()
-    creation = Creation(world_size()) if job_secret() and world_size() > 1 else None
+    creation = Creation(world_size())
     try:
         dist.set_debug_level(dist.DebugLevel.INFO if level == dist.DebugLevel.DETAIL else level)
         before = set(os.listdir("/proc/self/task"))
-        group = dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=description)
+        with _variable("TORCH_GLOO_LAZY_INIT", "1"):
+            group = dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=description)
         _threads[description] = set(os.listdir("/proc/self/task")) - before
     finally:
         dist.set_debug_level(level)
-    if creation:
-        creation.end()
-        check_members(group, creation.loops())
-    _usable.add(group)
+    creation.end()
+    links = _Links(creation.loops())
+    relayed = _check_peers(group, links, neighbours_of(own_rank(), world_size()))
+    links.is_relayed = bool(job_secret() and totals([len(relayed)], group)[0])
+    if links.is_relayed and own_rank() == 0:
+        warn_of_relay()
+    _usable[group] = links
     return group
 
 
+def connect(peers: Iterable[int], group: Any = None) -> None:
+    """Prepares point-to-point messages with these ranks. Each of them must make the same call with this rank."""
+    group = group or host_group()
+    if (links := _usable.get(group)) is None:
+        return
+    relayed = _check_peers(group, links, peers)
+    if not links.is_relayed and any(peer > own_rank() for peer in relayed):
+        warn_of_relay()
+
+
+def _check_peers(group: Any, links: _Links, peers: Iterable[int]) -> list[int]:
+    """Connects to the peers that are new, and returns those whose connection is relayed."""
+    relayed = []
+    # In ascending order, so that no two ranks wait for each other.
+    for peer in sorted(set(peers) - links.peers):
+        with GroupWatch.connecting(group.size(), links.loops):
+            if check_peer(group, peer, links.loops):
+                relayed.append(peer)
+        links.peers.add(peer)
+    return relayed
+
+
+def combine(value: T, merge: Callable[[Sequence[T]], T], group: Any = None) -> T:
+    """Reduces one picklable object per rank. ``merge`` must be associative, and gets its arguments in rank order."""
+    if world_size() == 1:
+        return merge([value])
+    return cast(T, collectives.all_reduce(group or host_group(), value, Reduction(merge)))
+
+
 def gather(value: Any, group: Any = None) -> list[Any]:
-    """All-gathers one picklable object per rank, and returns the objects in rank order."""
-    found: list[Any] = [value] * world_size()
-    if len(found) > 1:
-        dist.all_gather_object(found, value, group=group or host_group())
-    return found
+    """All-gathers one picklable object per rank, and returns the objects in rank order.
+
+    Equal values travel once, and are one object in the result. For values that differ by rank, prefer `decide`.
+    """
+    return combine(Runs.of([value]), Runs.joined, group).values() if world_size() > 1 else [value]
+
+
+def hand_out(value: T, rule: Callable[[list[T]], Sequence[Answer]], group: Any = None) -> Answer:
+    """Has rank 0 map the values of all ranks to an answer for each, and returns this rank's answer."""
+    if world_size() == 1:
+        return rule([value])[0]
+    return cast(Answer, Decision.own(collectives.all_reduce(group or host_group(), Runs.of([value]), Decision(rule))))
+
+
+def decide(value: T, rule: Callable[[list[T]], Answer], group: Any = None) -> Answer:
+    """Has rank 0 map the values of all ranks to one answer, and returns it."""
+    return hand_out(value, lambda values: [rule(values)] * len(values), group)
+
+
+def of_rank(source: int, value: T, group: Any = None) -> T:
+    """Returns the ``value`` of the rank ``source``. Unlike a broadcast, it waits for all ranks."""
+    own = [value] if own_rank() == source else []
+    return combine(own, lambda parts: [each for part in parts for each in part], group)[0]
+
+
+def barrier(group: Any = None) -> None:
+    """Waits for all ranks."""
+    totals([], group)
 
 
 def totals(numbers: Sequence[int], group: Any = None) -> list[int]:
     """The sum of each number over all ranks, in 64 bits."""
-    sums = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-    if world_size() > 1:
-        dist.all_reduce(sums, group=group or host_group())
-    return list(sums.tolist())
+    return combine(list(numbers), column_sums, group)
 
 
 def total(number: int) -> int:

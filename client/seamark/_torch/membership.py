@@ -1,9 +1,9 @@
-"""Checks that a new Gloo group connects only processes that have the job's secret, before anything travels in it.
+"""Checks that a connection in a Gloo group leads to a process with the job's secret, before anything travels on it.
 
 Gloo takes each address that it finds in the store, and each process that connects at the right moment. A proof of the
 secret alone would not do, because such a process could pass on the proofs of two ranks and stay between them. So each
-rank also signs its connections, and each connection should be signed at both of its ends. NAT looks like such a
-process, so by default that only gives a warning.
+rank also signs the addresses at both ends, which should be the same for both ranks. NAT looks like such a process, so
+by default that only gives a warning.
 
 Gloo never replaces a connection, so one check is enough, and what follows costs nothing more. It is not encrypted.
 """
@@ -14,7 +14,6 @@ import contextlib
 import functools
 import hmac
 import logging
-import operator
 import os
 import secrets
 import socket
@@ -24,7 +23,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from seamark._base.job_settings import JOB_SECRET, REFUSE_RELAYS
 from seamark._torch.gloo_sockets import GlooLoop
@@ -45,38 +43,35 @@ class StrangerError(RuntimeError):
 
 
 class Proofs:
-    """Creates and verifies one rank's proofs of the job secret for a single membership check.
+    """Creates and verifies the proofs of the job secret that two ranks exchange in one check.
 
     Args:
         secret: the job's secret.
-        challenges: each rank's random bytes, which prevent the replay of proofs from another check.
-        rank: this process's rank.
+        challenges: the random bytes of both ranks, which prevent the replay of proofs from another check.
+        rank, peer: this process's rank, and the other one.
     """
 
-    def __init__(self, secret: bytes, challenges: Sequence[bytes], rank: int) -> None:
-        self._key = hmac.digest(secret, b"seamark members" + b"".join(challenges), "sha256")
-        self._rank, self._size = rank, len(challenges)
+    def __init__(self, secret: bytes, challenges: Iterable[bytes], rank: int, peer: int) -> None:
+        self._key = hmac.digest(secret, b"seamark members" + b"".join(sorted(challenges)), "sha256")
+        self._rank, self._peer = rank, peer
 
-    def to_send(self, connections: Iterable[Ends] | None) -> list[bytes]:
-        """Returns a proof for each rank: a signed digest of this rank's connections.
+    def to_send(self, connections: Iterable[Ends] | None) -> bytes:
+        """Returns this rank's proof: a signed digest of its connections to the peer.
 
         ``connections`` is None if this rank can't inspect them.
         """
-        signed = (self._sign("connection", sorted(ends)) for ends in connections or ())
-        digest = UNSEEN if connections is None else _xor(signed).to_bytes(DIGEST_BYTES)
-        return [digest + self._sign("proof", self._rank, to, digest) for to in range(self._size)]
+        digest = UNSEEN if connections is None else self._sign("connections", sorted(map(sorted, connections)))
+        return digest + self._sign("proof", self._rank, self._peer, digest)
 
-    def refusal(self, received: Sequence[bytes]) -> str:
-        """Why the group must not be used, given what each rank has sent; empty if it is the job's."""
-        digests = [proof[:DIGEST_BYTES] for proof in received]
-        for rank, (digest, proof) in enumerate(zip(digests, received, strict=True)):
-            if not hmac.compare_digest(proof[DIGEST_BYTES:], self._sign("proof", rank, self._rank, digest)):
-                return (
-                    f"the process in the place of rank {rank} does not have this job's secret. If you set "
-                    f"{JOB_SECRET} yourself, give all ranks the same value. Otherwise close the job's ports to "
-                    "strangers"
-                )
-        if is_relayed(received) and REFUSE_RELAYS.read():
+    def refusal(self, sent: bytes, received: bytes) -> str:
+        """Why the connection must not be used, given the two proofs; empty if it leads to a rank of the job."""
+        expected = self._sign("proof", self._peer, self._rank, received[:DIGEST_BYTES])
+        if not hmac.compare_digest(received[DIGEST_BYTES:], expected):
+            return (
+                f"the process in the place of rank {self._peer} does not have this job's secret. If you set "
+                f"{JOB_SECRET} yourself, give all ranks the same value. Otherwise close the job's ports to strangers"
+            )
+        if is_relayed(sent, received) and REFUSE_RELAYS.read():
             return f"{RELAYED}, and {REFUSE_RELAYS} is set. Close the job's ports to strangers, or unset it behind NAT"
         return ""
 
@@ -84,11 +79,10 @@ class Proofs:
         return hmac.digest(self._key, repr(values).encode(), "sha256")
 
 
-def is_relayed(received: Sequence[bytes]) -> bool:
-    """Whether the ranks' proofs show a connection whose two ends see different addresses."""
-    digests = [proof[:DIGEST_BYTES] for proof in received]
-    # A connection between two ranks is in the digests of both, where it cancels out.
-    return UNSEEN not in digests and _xor(digests) != 0
+def is_relayed(sent: bytes, received: bytes) -> bool:
+    """Whether two proofs show that the two ends of a connection see different addresses."""
+    digests = {sent[:DIGEST_BYTES], received[:DIGEST_BYTES]}
+    return len(digests) > 1 and UNSEEN not in digests
 
 
 def job_secret() -> bytes:
@@ -96,33 +90,36 @@ def job_secret() -> bytes:
     return os.fsencode(os.environ.get(JOB_SECRET.name, ""))
 
 
-def check_members(group: Any, loops: Sequence[GlooLoop]) -> None:
-    """Verifies that all members of a new group know the job's secret.
+def check_peer(group: Any, peer: int, loops: Sequence[GlooLoop]) -> bool:
+    """Connects to a rank, and verifies that it knows the job's secret. Returns whether the connection is relayed.
 
-    Must be called on all ranks. ``loops`` are the group's Gloo event loops.
+    The peer must make the same call. ``loops`` are the group's Gloo event loops. Without a secret, it only connects.
 
     Raises:
-        StrangerError: it is not sure that the group has only ranks of the job.
+        StrangerError: it is not sure that the peer is a rank of the job.
     """
-    size, challenge = group.size(), secrets.token_bytes(DIGEST_BYTES)
-    # Gloo has connections of their own for each interface, and its collectives use these in turn.
+    before, challenge = _in_use(loops), secrets.token_bytes(DIGEST_BYTES)
+    # Gloo has a connection for each interface, and chooses among them by the tag.
     interfaces = len([name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]) or 1
-    for _ in range(interfaces):
-        challenges = _swap([challenge] * size, group)
-    challenges[group.rank()] = challenge
-    proofs, connections = Proofs(job_secret(), challenges, group.rank()), _in_use(loops)
-    are_seen = len(connections) >= interfaces * (size - 1)
-    received = _swap(proofs.to_send(connections if are_seen else None), group)
-    if refusal := proofs.refusal(received):
+    for tag in range(interfaces):
+        theirs = _swap(group, peer, challenge, tag)
+    if not job_secret():
+        return False
+    connections = [ends for ends in _in_use(loops) if ends not in before]
+    proofs = Proofs(job_secret(), (challenge, theirs), group.rank(), peer)
+    are_seen = len(connections) >= interfaces
+    sent = proofs.to_send(connections if are_seen else None)
+    received = _swap(group, peer, sent, 0)
+    if refusal := proofs.refusal(sent, received):
         raise StrangerError(f"Seamark exchanges no state with the other ranks: {refusal} (docs/operate/security.md)")
     if not are_seen:
         _warn_of_unseen_connections()
-    elif is_relayed(received) and group.rank() == 0:
-        _warn_of_relay()
+    return is_relayed(sent, received)
 
 
 @functools.cache
-def _warn_of_relay() -> None:
+def warn_of_relay() -> None:
+    """Tells the user once that a connection is relayed."""
     # The script's logging may write to a file, and this has to reach the terminal.
     with contextlib.suppress(OSError, ValueError):
         sys.stderr.write(
@@ -139,12 +136,13 @@ def _warn_of_unseen_connections() -> None:
     )
 
 
-def _swap(messages: list[bytes], group: Any) -> list[bytes]:
-    """Exchanges one message with each rank by all-to-all. Messages have equal sizes, so they need no parsing."""
-    sent = torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8)
-    received = torch.empty_like(sent)
-    dist.all_to_all_single(received, sent, group=group)
-    return [bytes(row) for row in received.view(len(messages), -1).tolist()]
+def _swap(group: Any, peer: int, message: bytes, tag: int) -> bytes:
+    """Exchanges one message with a rank. Both have the same size, so they need no parsing."""
+    received = bytearray(len(message))
+    sending = group.send([torch.frombuffer(bytearray(message), dtype=torch.uint8)], peer, tag)
+    group.recv([torch.frombuffer(received, dtype=torch.uint8)], peer, tag).wait()
+    sending.wait()
+    return bytes(received)
 
 
 def _in_use(loops: Iterable[GlooLoop]) -> list[Ends]:
@@ -159,7 +157,3 @@ def _in_use(loops: Iterable[GlooLoop]) -> list[Ends]:
         except (OSError, struct.error):
             continue
     return found
-
-
-def _xor(digests: Iterable[bytes]) -> int:
-    return functools.reduce(operator.xor, map(int.from_bytes, digests), 0)

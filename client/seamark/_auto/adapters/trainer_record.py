@@ -16,7 +16,7 @@ from seamark._base.job_settings import TRAINER_DIR
 from seamark._engine.lifecycle import LoopRecord
 from seamark._engine.training_run import TrainingRun
 from seamark._state.tracked_state import TrackedState
-from seamark._torch.group import gather, own_rank, world_size
+from seamark._torch.group import barrier, gather, own_rank, world_size
 from seamark._worker.connection.notices import tell_user
 
 
@@ -68,7 +68,7 @@ class TrainerRecord(LoopRecord):
         if FROM_SCRATCH in os.environ and not has_begun:
             if self._leads_host:
                 directory.discard(real, self._record)
-            gather(None)
+            barrier()
         events = read_events(real)
         self.notes = {note.name: note.value for note in only(Note, events)}
         own = [each for each in only(TrainingStarted, events) if each.directory == self._event.directory]

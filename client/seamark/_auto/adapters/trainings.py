@@ -35,7 +35,7 @@ from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
-from seamark._torch.group import gather, own_rank, world_size
+from seamark._torch.group import barrier, gather, of_rank, own_rank, world_size
 from seamark._worker.connection.notices import some, tell_user
 
 SAMPLED_WEIGHTS = 4
@@ -180,7 +180,8 @@ class RecordedTraining(TrainerRecord):
         if script.parent and self._is_of_parent:
             before = script.parent.loops[self._event.number].fingerprint
         self._fingerprints = before, now
-        verdict, is_edited = gather((judge(saved, now) if saved else RunVerdict(False, ""), script.edits.has_any))[0]
+        verdict = judge(saved, now) if saved else RunVerdict(False, "")
+        verdict, is_edited = of_rank(0, (verdict, script.edits.has_any))
         self.is_edited = is_edited or self._is_of_parent
         if state.variables:
             state.variables.keeps_constants = self.is_edited
@@ -246,7 +247,7 @@ class RecordedTraining(TrainerRecord):
             self._script.note(UNPROTECTED)
             self._script.keep_state()
             # The first exit ends the other ranks, so all hosts need the note before it.
-            gather(None)
+            barrier()
             tell_user(
                 f"Seamark has no complete state of this run, so the script has to start again, and can then load its "
                 f"own {os.path.relpath(path)}"

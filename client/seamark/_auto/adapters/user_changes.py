@@ -23,7 +23,7 @@ from seamark._base.step_ranges import parse_step_ranges
 from seamark._state.changes import change_of
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import decide, own_rank
 from seamark._worker.connection.notices import some, tell_user
 from seamark._worker.errors.suspects import SUSPECTS
 
@@ -43,7 +43,7 @@ def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> 
 
     Neither state is used or deleted on a guess. Call it when a job resumes the state of an earlier one.
     """
-    finding, goes_back = gather(_own_checkpoints(run, stage) if own_rank() == 0 else None)[0]
+    finding, goes_back = decide(None, lambda _: _own_checkpoints(run, stage))
     if finding and RESUME_STEP not in os.environ:
         earlier = listed(sorted((each for each in directory.saved_steps(place) if each < step), reverse=True))
         cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)

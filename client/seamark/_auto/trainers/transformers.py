@@ -38,7 +38,7 @@ from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._base.urls import is_url
-from seamark._torch.group import gather
+from seamark._torch.group import of_rank
 from seamark._worker.connection.notices import tell_user
 
 OLDEST, NEWEST = (5, 3), (5, 27)
@@ -162,7 +162,7 @@ def _usable(checkpoint: Any, trainer: Trainer) -> Any:
         newest = newest_of_trainer(directory)
         if is_torn(checkpoint, directory) or (checkpoint is True and newest):
             checkpoint = newest and str(newest)
-    return gather(checkpoint)[0]
+    return of_rank(0, checkpoint)
 
 
 class TrainerLoop(TrainerCallback):  # type: ignore[misc]

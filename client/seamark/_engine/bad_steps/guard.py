@@ -40,7 +40,7 @@ from seamark._state.schema import Shard
 from seamark._state.trained import Trained, trained_tensors
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import barrier, gather, own_rank
 from seamark._torch.tensors import is_sharded, local
 from seamark._worker.connection.notices import blame_host, tell_user
 from seamark._worker.host.host_memory import HostMemory
@@ -48,7 +48,7 @@ from seamark._worker.host.host_memory import HostMemory
 HISTORY = "bad steps "
 EXEMPT = "never finite "
 """`HISTORY` and `EXEMPT` are name prefixes of per-rank areas in a run's host memory."""
-MOST_GRADIENTS = 256
+MOST_GRADIENTS = 1024
 """The maximum number of steps for which a rank keeps the sum of its local gradient."""
 REAL_FLOATS = {dtype for dtype in FLOATS if dtype.is_floating_point}
 
@@ -124,6 +124,10 @@ class StepGuard:
         self._moving: set[str] = set()
         self._gradients: deque[torch.Tensor] = deque(maxlen=MOST_GRADIENTS)
         self._newest: list[torch.Tensor] = []
+        self._watched: Callable[[], torch.Tensor | None] = lambda: None
+        """Returns the parameter whose gradient is summed."""
+        self._unwatch: Callable[[], object] | None = None
+        """Removes the hook on that gradient; None while there is none."""
 
     def agree(self) -> None:
         """Synchronizes the bad-step history of earlier attempts. Call it on all ranks before the first step."""
@@ -214,7 +218,12 @@ class StepGuard:
         )
 
     def scan_gradient(self) -> Scan[int]:
-        """Scans this rank's latest gradient, so that NaN triggers a check while its origin can still be traced."""
+        """Scans this rank's latest gradient, so that NaN triggers a check while its origin can still be traced.
+
+        While the gradient is not watched, its parameter is scanned instead.
+        """
+        if not self._unwatch and (weight := self._watched()) is not None:
+            return Scan({0: weight.detach()})
         return Scan({0: self._gradients[-1]} if self._gradients and not self._is_scaled() else {})
 
     def _is_scaled(self) -> bool:
@@ -254,10 +263,10 @@ class StepGuard:
                 check.compute_checksums()
                 self._checksums = check.checksums or {}
         if self._ranks > 1:
-            self._watch_gradient()
+            self._choose_watched()
 
-    def _watch_gradient(self) -> None:
-        """Registers a hook that records the local gradient sum of one of the first parameters.
+    def _choose_watched(self) -> None:
+        """Chooses one of the first parameters, and watches its gradient.
 
         A NaN in the loss reaches the first layers, and their hooks run before DDP all-reduces the gradients.
         """
@@ -266,7 +275,22 @@ class StepGuard:
             for parameter in self._state.all_parameters()
             if parameter.requires_grad and not is_sharded(parameter)
         )
-        if not (first := list(itertools.islice(trained, 4))):
+        if first := list(itertools.islice(trained, 4)):
+            self._watched = weakref.ref(min(first, key=torch.numel))
+            self.watch_gradient(is_wanted=True)
+
+    def watch_gradient(self, *, is_wanted: bool) -> None:
+        """Adds or removes the hook that sums a local gradient.
+
+        Call it at the same step on all ranks, because their sums are compared by age.
+        """
+        if self._unwatch and not is_wanted:
+            self._unwatch()
+            self._unwatch = None
+            self._gradients.clear()
+            self._newest.clear()
+        weight = self._watched()
+        if self._unwatch or not is_wanted or weight is None or not weight.requires_grad:
             return
         newest = self._newest
 
@@ -275,8 +299,8 @@ class StepGuard:
             if gradient is not None and gradient.dtype in REAL_FLOATS and gradient.layout is torch.strided:
                 newest[:] = [gradient.detach().sum(dtype=torch.float32)]
 
-        hook = min(first, key=torch.numel).register_post_accumulate_grad_hook(note)
-        weakref.finalize(self, hook.remove).atexit = False
+        self._unwatch = unwatch = weakref.finalize(self, weight.register_post_accumulate_grad_hook(note).remove)
+        unwatch.atexit = False
 
     def note_gradient(self) -> None:
         """Keeps the local gradient sum of the step that has ended. Call it before each step."""
@@ -316,7 +340,7 @@ class StepGuard:
             reports = gather(None if is_invalid() else self._report(check, has_checksums=is_compared), group)
             if None in reports or not self._follow(check.step, reports, drop):
                 # No rank may begin the restart before all have noted why.
-                gather(None, group)
+                barrier(group)
                 return False
             if is_compared:
                 self._groups = regrouped(self._groups, reports)

@@ -23,7 +23,7 @@ from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
 from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
 from seamark._torch.background import Background
-from seamark._torch.group import gather, own_rank, world_size
+from seamark._torch.group import barrier, decide, own_rank, world_size
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import abort_job, report_losses, report_verdict
 from seamark._worker.errors.hook_errors import contained
@@ -221,7 +221,7 @@ class ResumeChecker:
         """Acts on the summed votes: gives the verdict once it is known, and passes the trace on."""
         storage = self._snapshots.memory
         if vote.unjudged and (vote.diverges or not vote.compares or vote.leaves):
-            self._judge_together(dict(enumerate(gather(self._finding(step), storage.group))))
+            self._follow_verdict(decide(self._finding(step), self._verdict_of, storage.group))
         if vote.has_records:
             self._is_unsent = False
             self._trace.keep_copies(storage.send_to_next_host(self._trace.encoded))
@@ -233,13 +233,16 @@ class ResumeChecker:
         finding = compare(self._first, again, self._resumed_from)
         return finding._replace(why_not=self._why_not, lost=SUSPECTS.lost, possible=SUSPECTS.possible)
 
-    def _judge_together(self, findings: dict[int, Finding]) -> None:
-        snapshots, verdict = self._snapshots, verdict_of(findings, self._ranks, self._resumed_from, self._source)
+    def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
+        return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
+
+    def _follow_verdict(self, verdict: ResumeVerdict) -> None:
+        snapshots = self._snapshots
         if self._rank == 0:
             self._report(verdict)
         if verdict.outcome == DIFFERS and self._stops:
             # The end of the job must not overtake the verdict.
-            gather(None, snapshots.memory.group)
+            barrier(snapshots.memory.group)
             self._is_pending, snapshots.refusal = False, _reason_to_stop(verdict)
             return
         with self._lock:

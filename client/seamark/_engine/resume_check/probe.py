@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 
-from seamark._torch.group import gather
+from seamark._torch.group import barrier
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.stops.preemption import EXIT_CODE
 
@@ -45,7 +45,7 @@ class SigtermProbe:
         if self._waits:
             self._waits = False
             with contextlib.suppress(RuntimeError):
-                gather(None)
+                barrier()
 
     def cancel(self) -> None:
         """Lifts the time limit, because the process is about to exit by itself."""

@@ -21,7 +21,7 @@ from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
-from seamark._torch.group import gather, host_group, on_all_ranks
+from seamark._torch.group import gather, of_rank, on_all_ranks
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
 
@@ -166,9 +166,7 @@ class Positions:
 
     def _share_saved(self, source: int) -> None:
         """Broadcasts the checkpointed positions from rank ``source``."""
-        box = [self.saved if self._rank == source else None]
-        dist.broadcast_object_list(box, source, group=host_group())
-        self.saved = box[0]
+        self.saved = of_rank(source, self.saved)
 
     def _at(self, step: int, number: int) -> Position | None:
         positions = self._known.get(step, [])

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from seamark._base import urls
 from seamark._base.free_memory import free_bytes
 from seamark._base.job_settings import KEEP_HOURS, SAVE_TIMEOUT
-from seamark._state.layout import SMALL, Fingerprint, Layout, layout_of
+from seamark._state.layout import Fingerprint, Layout
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
 from seamark._storage.disk import rollback, shares
@@ -34,7 +34,7 @@ from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import PROMISED, SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
-from seamark._torch.group import gather, on_all_ranks, own_rank, totals
+from seamark._torch.group import gather, hand_out, on_all_ranks, own_rank, totals
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import report_found, report_save, tell_user
 from seamark._worker.host.host_memory import HostMemory
@@ -212,7 +212,7 @@ class DiskStorage(Storage):
 
         def share(attempt: str) -> shares.RankShare:
             version = Version(step, attempt, len(self._shards))
-            return shares.share_of_state(packed, contents, version, self._shards[self._rank])
+            return shares.share_of_state(packed, contents, version, self._shards)
 
         fingerprints = fingerprints_of(packed.entries(contents, []))
         source = _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
@@ -395,10 +395,11 @@ class DiskStorage(Storage):
         has_large, attempt = totals([size >= packing.LARGE_STATE, 0 if self._rank else secrets.randbits(63)], group)
         self._attempt = f"{attempt:016x}"
         if not (may_divide and has_large):
-            objects = gather(source.fingerprints, group)
-            layout = layout_of(self._shards, objects)
-            if not may_divide or shares.repeated_bytes(layout, objects, shares_storage=not self.is_in_store) <= SMALL:
-                return self._prepare_part(source, layout, objects[layout.parts.index(layout.parts[self._rank])], group)
+            rule = functools.partial(
+                shares.plain_parts, shards=self._shards, may_divide=may_divide, shares_storage=not self.is_in_store
+            )
+            if part := hand_out(source.fingerprints, rule, group):
+                return self._prepare_part(source, part.layout, part.writers, group)
         share = source.share(self._attempt)
         (total,) = totals([share.description.size], group)
         self._divide([(rank,) for rank in range(len(self._shards))], group, is_divided=True)
@@ -409,14 +410,16 @@ class DiskStorage(Storage):
     ) -> Callable[[], None] | None:
         """Gathers the objects that differ by rank on the writer of each part, whose fingerprints are ``writers``."""
         own, attempt = source.fingerprints, self._attempt
-        small = gather(shares.without_writers_tensors(source.select(layout.by_rank & own.keys()), own, writers), group)
+        objects = shares.without_writers_tensors(source.select(layout.by_rank & own.keys()), own, writers)
+        is_writer = layout.parts.index(layout.parts[self._rank]) == self._rank
+        rule = functools.partial(shares.for_writers, parts=layout.parts)
+        small = {self._rank: objects} | hand_out(None if is_writer else objects, rule, group)
         if not self._divide(layout.parts, group):
             return None
-        near = [rank for rank, part in enumerate(layout.parts) if part == layout.parts[self._rank]]
 
         def state_of_part() -> PackedState:
             state = source.select(own)
-            by_rank = {rank: shares.with_writers_tensors(small[rank], state, own) for rank in near}
+            by_rank = {rank: shares.with_writers_tensors(sent, state, own) for rank, sent in small.items()}
             return state | entries(by_rank=by_rank, differing=layout.differing, attempt=attempt)
 
         return lambda: self._write_part(source.step, state_of_part, source.guard)

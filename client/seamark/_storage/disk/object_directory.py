@@ -25,7 +25,7 @@ from seamark._state.encoding import HealingError, memory_of, pack, unpack
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
-from seamark._storage.inbox import HostInbox
+from seamark._storage.inbox import HostInbox, read_once
 from seamark._storage.memory.description import Description, decode
 from seamark._torch.group import own_rank
 from seamark._worker.connection.notices import abort_job, print_line, tell_user
@@ -45,11 +45,11 @@ def open_directory(location: str, kept: int = KEPT) -> StateDirectory:
 class StoredSnapshotFile:
     """A rank's file in snapshot format. Only the tensors that are read are downloaded."""
 
-    def __init__(self, archive: Archive, upload: Upload) -> None:
+    def __init__(self, archive: Archive, upload: Upload, head: bytes = b"") -> None:
         self.name = str(upload)
         self.description: Description | None = None
         try:
-            self.file = _with_progress(archive.open(upload), upload, archive.store)
+            self.file = _with_progress(archive.open(upload, head), upload, archive.store)
             self.description = decode(self.file.header())
         except DamagedObject as error:
             tell_user(f"{error}, and is not used")
@@ -116,8 +116,22 @@ class ObjectDirectory(StateDirectory):
         return {save[0].step for save in complete if save[0].kind == "step" and save[0].is_of_rank}
 
     def snapshots(self, step: int) -> list[StoredSnapshotFile]:
-        files = (each for each in self._published() if each.step == step and each.is_of_rank)
-        return [StoredSnapshotFile(self._archive, each) for each in files]
+        return [StoredSnapshotFile(self._archive, each) for each in self._files_of_ranks(step).values()]
+
+    def snapshots_together(self, step: int) -> list[StoredSnapshotFile]:
+        files = self._files_of_ranks(step)
+
+        def head_of(name: str) -> bytes:
+            # Each rank then meets the damage itself, and reports it.
+            with contextlib.suppress(DamagedObject):
+                return self._archive.open(files[name]).head()
+            return b""
+
+        heads = read_once(files, head_of)
+        return [StoredSnapshotFile(self._archive, each, heads.get(name, b"")) for name, each in files.items()]
+
+    def _files_of_ranks(self, step: int) -> dict[str, Upload]:
+        return {str(each): each for each in self._published() if each.step == step and each.is_of_rank}
 
     def complete_steps(self) -> set[int]:
         return {save[0].step for save in saves.grouped(self._published()) if saves.has_all_parts(save)}

@@ -18,7 +18,7 @@ from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import is_complete
 from seamark._storage.memory.index import HasSnapshot, SnapshotFinder
 from seamark._storage.memory.sharing import own_host
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark.checkpointing.marks import CheckpointError
 
@@ -116,7 +116,7 @@ class StateReader:
         if any(() in rank for rank in now):
             self._directory.share_download(step)
         states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
-        origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
+        origin: Origin | None = of_rank(first, next(map(_origin, states.values()), None))
         saved_parts = origin.parts if origin and origin.parts else self._shards
         self._parts = self._shards
         if origin and origin.differing:
@@ -138,7 +138,7 @@ class StateReader:
     def _read_snapshot(self, step: int, template: Template, regular: Container[int]) -> Found | None:
         disk = self._directory
         when_damaged = f"a file of step {step} in {disk.path} does not match its checksum, and is not used"
-        finder = SnapshotFinder(disk.snapshots(step), own_host(), when_damaged, is_remote=disk.has_manifests)
+        finder = SnapshotFinder(disk.snapshots_together(step), own_host(), when_damaged, is_remote=disk.has_manifests)
         _, found = finder.restore(self._shards, template)
         return found and found._replace(source="disk", is_emergency=step not in regular)
 
@@ -289,8 +289,9 @@ def has_saved_state(directory: StateDirectory) -> bool:
     """Returns whether the ranks see any checkpoint part, or the shares of all ranks. Collective."""
     if any(gather(any(map(directory.steps, directory.parts())))):
         return True
-    files = [file for step in directory.snapshot_steps() for file in directory.snapshots(step)]
-    return SnapshotFinder(files, own_host(), "").newest(sys.maxsize) is not None
+    steps = sorted(set().union(*gather(directory.snapshot_steps())), reverse=True)
+    finders = (SnapshotFinder(directory.snapshots_together(step), own_host(), "") for step in steps)
+    return any(finder.newest(sys.maxsize) for finder in finders)
 
 
 def _origin(state: Any) -> Origin | None:

@@ -16,13 +16,13 @@ from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Template
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import barrier, of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 
 
 def roll_back(directory: StateDirectory, reader: StateReader, template: Template, step: int) -> Found | None:
     """Loads the checkpoint of ``step``, or returns None if the run already rolled back to it. Collective."""
-    if gather(own_rank() == 0 and _marker(step) in directory.store.listing().objects)[0]:
+    if of_rank(0, own_rank() == 0 and _marker(step) in directory.store.listing().objects):
         tell_user(
             f"--resume-step is ignored, because the run has gone back to step {step} before. To go back once more, "
             f"delete {directory.path}/{_marker(step)}"
@@ -57,7 +57,7 @@ def drop_later(directory: StateDirectory, step: int) -> None:
     # Hosts may have disks of their own.
     if own_rank() == 0 or not directory.has_manifests:
         directory.drop_after(step)
-    gather(None)
+    barrier()
 
 
 def record(directory: StateDirectory, step: int) -> None:

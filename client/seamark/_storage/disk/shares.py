@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from seamark._objects.chunks import CHUNK_BYTES, Piece
 from seamark._state.checksums import memory_at
 from seamark._state.encoding import host_pieces, pack
-from seamark._state.layout import SMALL, Fingerprint, Layout
+from seamark._state.layout import SMALL, Fingerprint, Layout, layout_of
 from seamark._state.schema import Content, PackedState, Shard
 from seamark._state.state_dicts import copied
 from seamark._storage.memory.description import ELSEWHERE, Description
 from seamark._storage.memory.index import ShareView, SnapshotView
 from seamark._storage.memory.packing import ALIGNMENT, Packed
 from seamark._storage.memory.retention import Version
-from seamark._storage.memory.sharing import RankHost, roles_of
-from seamark._torch.group import gather, own_rank
+from seamark._storage.memory.sharing import RankHost, find_roles
+from seamark._torch.group import own_rank
 from seamark._torch.tensors import tensors_by_path, tensors_in, tree_map_only
 from seamark._worker.stops import fence
 from seamark.checkpointing.saving import SaveGuard
@@ -46,11 +46,12 @@ def share_of_snapshot(snapshot: SnapshotView) -> RankShare:
     return RankShare(view.description, lambda: [view.data], view)
 
 
-def share_of_state(packed: Packed, contents: list[Content], version: Version, shard: Shard) -> RankShare:
+def share_of_state(packed: Packed, contents: list[Content], version: Version, shards: Sequence[Shard]) -> RankShare:
     """Returns this rank's share of the live state, which streams through a buffer of a few megabytes. Collective."""
     keys = packed.keys()
-    checksums = gather({key: contents[number] for key, number in keys.items()})
-    roles = roles_of(own_rank(), checksums, [RankHost("", "")] * version.ranks)
+    checksums = {key: contents[number] for key, number in keys.items()}
+    roles = find_roles(checksums, shards, [RankHost("", "")] * version.ranks)
+    assert roles is not None
     of_others = {number for key, number in keys.items() if not roles[key].saves} | packed.aliases()
     own = [number for number, size in enumerate(packed.sizes) if size and number not in of_others]
     offsets, size = [ELSEWHERE] * len(contents), 0
@@ -64,8 +65,49 @@ def share_of_state(packed: Packed, contents: list[Content], version: Version, sh
                 yield bytes(memory_at(piece.data_ptr(), piece.nbytes))
             yield bytes(-packed.sizes[number] % ALIGNMENT)
 
-    description = Description(version, own_rank(), shard, packed.entries(contents, offsets), size, 0, size)
+    entries = packed.entries(contents, offsets)
+    description = Description(version, own_rank(), shards[own_rank()], entries, size, 0, size)
     return RankShare(description, pieces, fence.current)
+
+
+class PlainPart(NamedTuple):
+    """What a rank has to know of a plain checkpoint: its layout, and the fingerprints on the writer of its part."""
+
+    layout: Layout
+    writers: dict[str, Fingerprint]
+
+
+def plain_parts(
+    objects: Sequence[dict[str, Fingerprint]], shards: Sequence[Shard], *, may_divide: bool, shares_storage: bool
+) -> Sequence[PlainPart | None]:
+    """Returns each rank's `PlainPart`, or None for each if a divided checkpoint is smaller and allowed."""
+    layout = layout_of(shards, objects)
+    if may_divide and repeated_bytes(layout, objects, shares_storage=shares_storage) > SMALL:
+        return [None] * len(shards)
+    writers = writers_of(layout.parts)
+    # Only the tensors of the objects that differ by rank are compared with the writer's.
+    large = {writer: _with_tensors(objects[writer], layout.by_rank) for writer in set(writers)}
+    without, parts = PlainPart(layout, {}), {writer: PlainPart(layout, found) for writer, found in large.items()}
+    return [parts[writer] if large[writer] else without for writer in writers]
+
+
+def _with_tensors(objects: Mapping[str, Fingerprint], names: Container[str]) -> dict[str, Fingerprint]:
+    return {name: found for name, found in objects.items() if name in names and found.contents}
+
+
+def writers_of(parts: Sequence[Shard]) -> list[int]:
+    """Returns, for each rank, the lowest rank that has the same part."""
+    firsts: dict[Shard, int] = {}
+    return [firsts.setdefault(part, rank) for rank, part in enumerate(parts)]
+
+
+def for_writers(objects: Sequence[PackedState | None], parts: Sequence[Shard]) -> list[dict[int, PackedState]]:
+    """Returns, for each rank, the objects that other ranks have sent for the part that it writes."""
+    found: list[dict[int, PackedState]] = [{} for _ in parts]
+    for rank, (sent, writer) in enumerate(zip(objects, writers_of(parts), strict=True)):
+        if sent is not None:
+            found[writer][rank] = sent
+    return found
 
 
 def repeated_bytes(layout: Layout, objects: Sequence[Mapping[str, Fingerprint]], *, shares_storage: bool) -> int:
@@ -73,7 +115,7 @@ def repeated_bytes(layout: Layout, objects: Sequence[Mapping[str, Fingerprint]],
 
     ``shares_storage`` is whether its format stores a tensor once, however many objects of a file have it.
     """
-    writers = {layout.parts.index(part) for part in layout.parts}
+    writers = set(writers_of(layout.parts))
     stored = [
         found
         for rank, of_rank in enumerate(objects)

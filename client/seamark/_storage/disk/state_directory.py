@@ -81,6 +81,10 @@ class StateDirectory(abc.ABC):
     def snapshots(self, step: int) -> Sequence[HasSnapshot]:
         """Returns the files of ``step`` that are in snapshot format."""
 
+    def snapshots_together(self, step: int) -> Sequence[HasSnapshot]:
+        """Like `snapshots`, but collective, so that the ranks of a host can share their requests."""
+        return self.snapshots(step)
+
     @abc.abstractmethod
     def files(self) -> Iterator[SavedFile]:
         """Yields all fully written files, including files of incomplete checkpoints."""

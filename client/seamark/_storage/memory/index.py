@@ -26,10 +26,10 @@ from seamark._storage.inbox import HostInbox
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import Description, Entry, decode, fingerprints_of
 from seamark._storage.memory.packing import ALIGNMENT, LARGE_STATE
-from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
+from seamark._storage.memory.retention import Kept, Version, holdings_of
 from seamark._storage.memory.sharing import RankHost, own_host, transfers_for
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import barrier, decide, gather, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops.fence import InvalidStateError
@@ -195,21 +195,21 @@ class SnapshotFinder:
         self._is_remote = is_remote
         self._rank, self._slots, self._when_damaged = own_rank(), slots, when_damaged
         place = RankHost(own_host(), memory)
-        described = (slot.description for slot in slots if slot.description)
-        stored = [StoredSnapshot(found.version, found.rank, place.host) for found in described]
-        places, by_rank, self._more = zip(*gather((place, stored, more)), strict=True)
+        places, self._more = zip(*gather((place, more)), strict=True)
         self.places: list[RankHost] = list(places)
-        self._stored: set[StoredSnapshot] = set().union(*by_rank)
+        described = (slot.description for slot in slots if slot.description)
+        seen = tuple(sorted((found.version, found.rank) for found in described))
+        self._holdings = decide(seen, lambda told: holdings_of(told, [other.host for other in self.places]))
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
 
     def newest(self, until: int) -> Version | None:
         """The newest version that seems complete, up to this step."""
-        return next((version for version in restorable(self._stored) if version.step <= until), None)
+        return next((version for version in self._holdings.complete if version.step <= until), None)
 
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
         """Returns the latest version that all ranks can restore, and this rank's state for the current ``shards``."""
-        for version in restorable(self._stored):
+        for version in self._holdings.complete:
             on_host, self._has_received = OnHost(self._slots, version), False
             state = self._state(on_host, version, shards, template)
             if on_host.is_damaged:
@@ -301,7 +301,7 @@ class SnapshotFinder:
             return {"": {str(at): _bytes_in(region.writable, *each) for at, each in enumerate(ranges)}}
 
         exchange(transfers, tensors_for, places_for)
-        gather(None)
+        barrier()
         return {content: _bytes_in(region.readable, offsets[content], content.size) for content in missing[self._rank]}
 
 
@@ -330,7 +330,7 @@ class SnapshotIndex(SnapshotFinder):
 
         No rank may take a new snapshot before the next collective.
         """
-        kept = kept_after_fault(self._stored, version)
+        kept = self._holdings.kept_after_fault(version)
         if self._rank == self._neighbours[0]:
             for slot in self._slots:
                 if slot.version and slot.version not in kept.versions():

@@ -25,14 +25,14 @@ from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
 from seamark._storage.memory.mirror import Mirror, exchange_bytes
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
-from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
+from seamark._storage.memory.sharing import Role, TensorKey, balance, find_roles, receivers
 from seamark._storage.memory.sizing import Sizing
 from seamark._storage.memory.slots import SPARE, Slots, SnapshotSlot, slots_in
 from seamark._storage.memory.staging import Staging
 from seamark._storage.save_order import SaveNotes
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
-from seamark._torch.group import gather, group_for, own_rank, totals, world_size
+from seamark._torch.group import barrier, group_for, of_rank, own_rank, totals, world_size
 from seamark._worker.activity.progress import KeptSnapshots
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
@@ -141,7 +141,7 @@ class MemoryStorage(Storage):
             self.free_unused()
         self._mirroring.result()
         self._mirror.is_urgent = False
-        gather(None)
+        barrier()
         return "" if self.kept.confirmed == version else "a host has too little memory for the snapshot"
 
     def open(self, step: int) -> None:
@@ -155,10 +155,12 @@ class MemoryStorage(Storage):
             self.kept = index.go_on_from(index.newest(step - 1))
         self._places, self.outlives = index.places, index.outlives
         others = receivers([place.host for place in self._places]) if self.outlives else []
-        self.group = group_for(self)
-        self._mirror = Mirror(self.copy_interval, has_other_hosts=bool(others))
+        self._sending_ranks = [rank for rank, receiver in enumerate(others) if receiver == self._rank]
+        peers = [others[self._rank], *self._sending_ranks] if others else []
+        self.group = group_for(self, peers=peers)
+        self._mirror = Mirror(self.copy_interval, peers)
         self._receivers = others if self._mirror.is_on else []
-        attempt = gather(secrets.token_hex(8))[0]
+        attempt = of_rank(0, secrets.token_hex(8))
         self._senders: dict[int, Slots] = {}
         self._of_others: list[Slots] = []
         self._sends_copies: bool | None = None
@@ -209,6 +211,11 @@ class MemoryStorage(Storage):
     def is_full(self) -> bool:
         """Whether the next snapshot has to wait for the end of a write or a transfer. It is the same on all ranks."""
         return self._room is not None and self.kept.is_full(self._room.slots)
+
+    @property
+    def needs_vote(self) -> bool:
+        """Whether this rank has given memory back since the last vote."""
+        return bool(self.attempt) and self._staging.needs_vote
 
     @property
     def overwrites_only_snapshot(self) -> bool:
@@ -331,14 +338,13 @@ class MemoryStorage(Storage):
         # Ranks whose tensor has differed once never share it again, or each change would cost a snapshot.
         firsts, own = {key: role.first for key, role in self._roles.items()}, None
         with self._staging.skipping_without_memory(step):
-            own = packed and {
-                key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
-                for key, number in packed.keys().items()
-            }
-        checksums = gather(own, self.group)
-        if None not in checksums:
-            self.needs_plan = False
-            self._roles = roles_of(self._rank, checksums, self._places)
+            if packed is not None:
+                own = {
+                    key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
+                    for key, number in packed.keys().items()
+                }
+        if (roles := find_roles(own, self._shards, self._places, self.group)) is not None:
+            self.needs_plan, self._roles = False, roles
 
     def _adopt(self, room: Room) -> None:
         before = self._room.slots if self._room else 1
@@ -434,8 +440,9 @@ class MemoryStorage(Storage):
 
         All ranks must call it, in the thread of the votes.
         """
-        senders = [rank for rank, receiver in enumerate(self._receivers) if receiver == self._rank]
-        return exchange_bytes(self.group, data, self._receivers[self._rank], senders) if self._receivers else {}
+        if not self._receivers:
+            return {}
+        return exchange_bytes(self.group, data, self._receivers[self._rank], self._sending_ranks)
 
     def free_unused(self) -> None:
         """Frees staging buffers that exceed the memory budget or that no rank uses. Call it after `follow`."""

@@ -16,6 +16,7 @@ from seamark._storage.host_plan import FULL
 from seamark._storage.memory.description import decode
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot
+from seamark._torch.collectives import begin_sending, receive_bytes
 from seamark._torch.group import group_for, on_all_ranks
 from seamark.protocol.interfaces import interface_addresses
 
@@ -38,17 +39,21 @@ def rest_after(seconds: float, every: float | None, interval: Callable[[float], 
 class Mirror:
     """Replicates snapshots to other hosts, throttled to leave bandwidth for training. Construct it on all ranks.
 
+    Args:
+        interval: maps the duration of a transfer to the time until the next one.
+        peers: the ranks to which this one sends, or from which it receives; empty if there is only one host.
+
     Attributes:
         is_on: whether replication is enabled; the same on all ranks.
         is_urgent: disables throttling. Set it while training waits for a transfer.
         lacks_memory: whether a buffer for another rank's snapshot could not be allocated.
     """
 
-    def __init__(self, interval: Callable[[float], float], *, has_other_hosts: bool) -> None:
+    def __init__(self, interval: Callable[[float], float], peers: Collection[int]) -> None:
         interface = chosen_interface()
-        self.is_on = has_other_hosts and on_all_ranks(MIRROR_EVERY.read() != math.inf)
+        self.is_on = bool(peers) and on_all_ranks(MIRROR_EVERY.read() != math.inf)
         self.is_urgent = self.lacks_memory = False
-        self._group: Any = group_for(self, interface) if self.is_on else None
+        self._group: Any = group_for(self, interface, peers) if self.is_on else None
         self._every, self._interval, self._rests_until = MIRROR_EVERY.read(), interval, 0.0
 
     @property
@@ -127,13 +132,8 @@ class Mirror:
 
 def exchange_bytes(group: Any, data: bytes, receiver: int, senders: Collection[int]) -> dict[int, bytes]:
     """Sends a short message to ``receiver``, and returns those of ``senders``. All ranks must call it."""
-    # A tensor can't be made from an empty buffer.
-    own = torch.frombuffer(bytearray(b"\0" + data), dtype=torch.uint8)
-    under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(own)), own)]
-    received = {}
-    for sender in senders:
-        length = int(_receive(group, _number(0), sender))
-        received[sender] = bytes(_receive(group, own.new_empty(length), sender).numpy())[1:]
+    under_way = begin_sending(group, data, receiver)
+    received = {sender: receive_bytes(group, sender) for sender in senders}
     for work in under_way:
         work.wait()
     return received

@@ -8,7 +8,7 @@ always a step that all ranks have, even if some ranks run ahead.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 
@@ -49,6 +49,8 @@ class Vote(NamedTuple):
         hidden: the rank's state can't be read in the middle of this step, so the next step should get the snapshot.
         asks: the rank requests a snapshot soon, because the script saved a checkpoint or a gradient contains NaN.
         next_vote, next_snapshot: the steps that rank 0 has planned.
+        calm_vote: the step that rank 0 has planned in place of ``next_vote``, if the vote `is_calm`.
+        watches: the rank needs frequent votes, because it can't call one or waits for something.
         microseconds: the rank's cost per snapshot.
         other_step: the sum is 0 if all ranks are at the same step.
         needs_plan: the rank has new tensors, which the ranks have to compare.
@@ -80,6 +82,8 @@ class Vote(NamedTuple):
     asks: int = 0
     next_vote: int = 0
     next_snapshot: int = 0
+    calm_vote: int = 0
+    watches: int = 0
     microseconds: int = 0
     other_step: int = 0
     needs_plan: int = 0
@@ -97,6 +101,12 @@ class Vote(NamedTuple):
     unjudged: int = 0
     compares: int = 0
     diverges: int = 0
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether nothing is under way whose end only a further vote would show."""
+        copies = self.sending, self.writing, self.disk_is_due, self.unready, self.waits, self.dropped
+        return not any((*copies, self.needs_plan, self.needs_room, self.unjudged, self.watches))
 
 
 class Kept(NamedTuple):
@@ -165,9 +175,31 @@ def restorable(stored: Iterable[StoredSnapshot], copies: int = 1) -> list[Versio
     return sorted(whole, reverse=True)
 
 
-def kept_after_fault(stored: Iterable[StoredSnapshot], restored: Version | None) -> Kept:
-    """Returns the snapshots to keep when resuming from ``restored``. All later snapshots are dropped."""
-    if restored is None:
-        return Kept()
-    mirrored = (version for version in restorable(stored, copies=2) if version <= restored)
-    return Kept(confirmed=restored, mirrored=next(mirrored, None))
+class Holdings(NamedTuple):
+    """The versions that have the snapshots of all ranks on one host at least, and on two. The newest come first."""
+
+    complete: list[Version]
+    mirrored: list[Version]
+
+    @classmethod
+    def of(cls, stored: Collection[StoredSnapshot]) -> Holdings:
+        """Returns the holdings that these snapshots amount to."""
+        return cls(restorable(stored), restorable(stored, copies=2))
+
+    def kept_after_fault(self, restored: Version | None) -> Kept:
+        """Returns the snapshots to keep when resuming from ``restored``. All later snapshots are dropped."""
+        if restored is None:
+            return Kept()
+        return Kept(confirmed=restored, mirrored=next((each for each in self.mirrored if each <= restored), None))
+
+
+def holdings_of(seen: Sequence[tuple[tuple[Version, int], ...]], hosts: Sequence[str]) -> Holdings:
+    """Returns the holdings, given the versions and ranks of the snapshots that each rank sees, and each rank's host."""
+    # In a shared directory, all ranks see all files, and two hosts are enough to know.
+    views = {id(view): view for view in seen}
+    viewers: dict[int, set[str]] = defaultdict(set)
+    for view, host in zip(seen, hosts, strict=True):
+        if len(viewers[id(view)]) < 2:
+            viewers[id(view)].add(host)
+    stored = [StoredSnapshot(*each, host) for key, view in views.items() for each in view for host in viewers[key]]
+    return Holdings.of(stored)

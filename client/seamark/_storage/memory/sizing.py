@@ -12,7 +12,7 @@ from seamark._storage.memory.budget import LONGEST_LOOK, MemoryBudget
 from seamark._storage.memory.packing import Arrangement
 from seamark._storage.memory.sharing import Role, TensorKey
 from seamark._storage.memory.slots import SPARE
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import decide, own_rank
 
 FIRST_SNAPSHOTS = 3
 """The snapshots after which it is known whether the script uses its gradients again."""
@@ -95,7 +95,7 @@ class Sizing:
             most, cause = self._available, ""
         self._is_outdated = False
         self._agreed = self._need = self._need._replace(allowed=most, cause=cause)
-        self.room = room_for(gather(self._agreed, group), self._receivers)
+        self.room = decide(self._agreed, lambda needs: room_for(needs, self._receivers), group)
         self.slots = self.room.slots
         return self.room
 

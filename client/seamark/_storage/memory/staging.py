@@ -18,6 +18,7 @@ from seamark._storage.memory.sizing import Sizing
 from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._storage.save_order import SaveNotes
 from seamark._torch.gpu import allow_calls_during_capture
+from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
 from seamark.failures.cuda import is_out_of_memory
 
@@ -32,6 +33,9 @@ class Staging:
     Args:
         notes: tells the emergency checkpoint writer of a snapshot that is gone.
         is_over: whether a failure has given the buffers to a new attempt.
+
+    Attributes:
+        needs_vote: whether a buffer was given back, which the other ranks don't know yet.
     """
 
     def __init__(
@@ -40,7 +44,7 @@ class Staging:
         self._notes = notes
         self._slots, self._sizing, self._budget, self._is_over = slots, sizing, budget, is_over
         self._kept, self._lock = Kept(), threading.Lock()
-        self._is_in_use = self._is_lent = self._has_dropped = self._is_watched = False
+        self._is_in_use = self._is_lent = self._has_dropped = self._is_watched = self.needs_vote = False
         if not budget.concession.pins:
             slots.stop_pinning()
 
@@ -78,6 +82,7 @@ class Staging:
         """Returns ``Vote.dropped``. Until `end_vote`, only the vote decides about the snapshots."""
         with self._lock:
             self._is_in_use, has_dropped, self._has_dropped = True, self._has_dropped, False
+            self.needs_vote = False
         return has_dropped
 
     def end_vote(self, kept: Kept, *, watches: bool) -> None:
@@ -116,6 +121,8 @@ class Staging:
             with self._noting_loss():
                 self._slots.shrink(versions, before - 1)
             self._sizing.give_way(before - 1, SHORT)
+            self.needs_vote = True
+        STEPS.wake()
 
     @contextlib.contextmanager
     def _noting_loss(self) -> Iterator[None]:

@@ -19,7 +19,7 @@ _BASE = re.compile(
     r"/torchinductor_|/seamarkd/agent/keeper/|/seamark/_(base|torch)/|/site-packages/seamark/"
 )
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
-_COLLECTIVES = "/torch/distributed/distributed_c10d.py"
+_COLLECTIVES = "/torch/distributed/distributed_c10d.py", "/seamark/_torch/collectives.py"
 _WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/|/seamark/_worker/activity/compute_time\.py$")
 _BACKWARD, _BACKGROUND = "/torch/autograd/", "/seamark/_torch/background.py"
 _NATIVE_WAIT = re.compile(r"(?<!\bos)\.wait\(\)")

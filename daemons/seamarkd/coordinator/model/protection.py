@@ -48,7 +48,7 @@ class JobProtection:
         self._report: SnapshotReport | None = None
         self._since: dict[str, tuple[int, float]] = {}
         """For each storage location, the step that it holds and when that step was first reported."""
-        self._reported_at = self._longest_gap = 0.0
+        self._reported_at = self._longest_gap = self._next_save_at = 0.0
         self._stepped_at: float | None = None
         self._has_stepped = False
         """Whether a step has completed. No stall is reported earlier, because the first step may compile the model."""
@@ -97,6 +97,9 @@ class JobProtection:
 
     def take(self, now: float, date: float, report: SnapshotReport, disk: Disk, *, has_spare: bool) -> None:
         """Records rank 0's snapshot report. ``date`` is ``now`` in Unix time."""
+        # The ranks renew that number only at their votes, which may be a minute apart.
+        if self._report is None or self._report.next_save != report.next_save:
+            self._next_save_at = now + report.next_save
         self._report, self._reported_at = report, now
         self._note(now, IN_MEMORY, report.in_memory)
         self._note(now, ON_OTHER_HOST, report.on_other_host)
@@ -118,7 +121,7 @@ class JobProtection:
         newest = max((one.step for one in kept.values()), default=0)
         repeats, dropped = max(0, report.step - newest), self._why_dropped(report)
         loss = max(0, report.step - max(report.on_other_host, disk.step, 0))
-        left = max(0, round(report.next_save - (now - self._reported_at))) if report.next_save >= 0 else -1
+        left = max(0, round(self._next_save_at - now)) if report.next_save >= 0 else -1
         cost = report.seconds, report.share
         return Protection(
             kept,

@@ -156,7 +156,7 @@ class ThreeHosts:
         checksums = [{key: content_of(own.tensors[number]) for key, number in own.keys().items()} for own in states]
         for rank, packed in enumerate(states):
             places = Arrangement(
-                packed, roles_of(rank, checksums, [RankHost(name, name) for name in "abc"]), frozenset(), ()
+                packed, roles_of(checksums, [RankHost(name, name) for name in "abc"])[rank], frozenset(), ()
             )
             targets = [(rank, places.size, places.share), ((rank + 1) % 3, places.mirrored, None)]
             for host, size, share in targets[: 1 + is_mirrored]:

@@ -20,7 +20,7 @@ TWO_HOSTS = [RankHost("a", "1"), RankHost("a", "1"), RankHost("b", "2"), RankHos
 
 def roles(values):
     checksums = [dict.fromkeys(KEYS, value) for value in values]
-    return [roles_of(rank, checksums, TWO_HOSTS) for rank in range(len(values))]
+    return roles_of(checksums, TWO_HOSTS)
 
 
 def test_equal_tensors_are_kept_once_on_each_host_and_are_not_sent() -> None:

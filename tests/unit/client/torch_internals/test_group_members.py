@@ -1,60 +1,56 @@
-"""The rule by which the ranks of a new group know each other."""
+"""The rule by which two ranks of a group know each other."""
 
 from __future__ import annotations
-
-import itertools
 
 import pytest
 
 from seamark._torch.membership import DIGEST_BYTES, Proofs
 
-RANKS = range(3)
-CHALLENGES = [bytes([rank]) * DIGEST_BYTES for rank in RANKS]
+CHALLENGES = [bytes([rank]) * DIGEST_BYTES for rank in range(2)]
 STRANGER = ("10.0.0.9", 999)
 
 
-def end(rank: int, peer: int) -> tuple[str, int]:
-    return f"10.0.0.{rank}", 40_000 + peer
+def end(rank: int) -> tuple[str, int]:
+    return f"10.0.0.{rank}", 40_000
 
 
-def sent_by(rank, secret=b"secret", challenges=CHALLENGES, relayed=()) -> list[bytes]:
-    peers = (peer for peer in RANKS if peer != rank)
-    connections = [(end(rank, peer), STRANGER if peer in relayed else end(peer, rank)) for peer in peers]
-    return Proofs(secret, challenges, rank).to_send(connections)
+def proof(rank, peer, secret=b"secret", challenges=CHALLENGES, *, is_relayed=False) -> bytes:
+    return Proofs(secret, challenges, rank, peer).to_send([(end(rank), STRANGER if is_relayed else end(peer))])
 
 
-def refusal(rank: int, sent: list[list[bytes]]) -> str:
-    return Proofs(b"secret", CHALLENGES, rank).refusal([of_rank[rank] for of_rank in sent])
+def refusal(rank: int, sent: bytes, received: bytes) -> str:
+    return Proofs(b"secret", CHALLENGES, rank, 1 - rank).refusal(sent, received)
 
 
-def test_ranks_with_the_secret_and_direct_connections_accept_each_other() -> None:
-    assert [refusal(rank, list(map(sent_by, RANKS))) for rank in RANKS] == [""] * 3
+def test_ranks_with_the_secret_and_a_direct_connection_accept_each_other(monkeypatch) -> None:
+    monkeypatch.setenv("SEAMARK_REFUSE_RELAYS", "1")
+    assert refusal(0, proof(0, 1), proof(1, 0, challenges=CHALLENGES[::-1])) == ""
+    assert refusal(1, proof(1, 0), proof(0, 1)) == ""
 
 
 @pytest.mark.parametrize(
     "forged",
     [
-        pytest.param(sent_by(1, secret=b"other"), id="another secret"),
-        pytest.param(sent_by(1, challenges=[bytes(range(DIGEST_BYTES)), *CHALLENGES[1:]]), id="an earlier check"),
-        pytest.param(sent_by(0), id="the rank's own proof"),
-        pytest.param(sent_by(2), id="that of another rank"),
-        pytest.param(sent_by(1)[::-1], id="that for another rank"),
-        pytest.param([bytes(DIGEST_BYTES) + proof[DIGEST_BYTES:] for proof in sent_by(1)], id="another digest"),
+        pytest.param(proof(1, 0, secret=b"other"), id="another secret"),
+        pytest.param(proof(1, 0, challenges=[bytes(range(DIGEST_BYTES)), CHALLENGES[1]]), id="an earlier check"),
+        pytest.param(proof(0, 1), id="the rank's own proof"),
+        pytest.param(proof(2, 0), id="that of another rank"),
+        pytest.param(proof(1, 2), id="that for another rank"),
+        pytest.param(bytes(DIGEST_BYTES) + proof(1, 0)[DIGEST_BYTES:], id="another digest"),
     ],
 )
-def test_a_proof_counts_only_for_its_secret_its_check_and_its_two_ranks(forged: list[bytes]) -> None:
-    assert "the place of rank 1 does not have" in refusal(0, [sent_by(0), forged, sent_by(2)])
+def test_a_proof_counts_only_for_its_secret_its_check_and_its_two_ranks(forged: bytes) -> None:
+    assert "the place of rank 1 does not have" in refusal(0, proof(0, 1), forged)
 
 
-@pytest.mark.parametrize("pair", list(itertools.combinations(RANKS, 2)))
-def test_all_ranks_refuse_a_process_between_two_of_them_only_on_request(pair: tuple[int, int], monkeypatch) -> None:
-    sent = [sent_by(rank, relayed=pair if rank in pair else ()) for rank in RANKS]
-    assert not any(refusal(rank, sent) for rank in RANKS)
+def test_both_ranks_refuse_a_process_between_them_only_on_request(monkeypatch) -> None:
+    sent = [proof(rank, 1 - rank, is_relayed=True) for rank in range(2)]
+    assert not any(refusal(rank, sent[rank], sent[1 - rank]) for rank in range(2))
     monkeypatch.setenv("SEAMARK_REFUSE_RELAYS", "1")
-    assert all("does not end at another rank" in refusal(rank, sent) for rank in RANKS)
+    assert all("does not end at another rank" in refusal(rank, sent[rank], sent[1 - rank]) for rank in range(2))
 
 
 @pytest.mark.parametrize(("secret", "is_refused"), [(b"secret", False), (b"other", True)])
-def test_a_rank_that_can_not_see_its_connections_still_needs_the_secret(secret: bytes, is_refused: bool) -> None:
-    sent = [sent_by(0), Proofs(secret, CHALLENGES, 1).to_send(None), sent_by(2)]
-    assert bool(refusal(0, sent)) == is_refused
+def test_a_rank_that_can_not_see_its_connections_still_needs_the_secret(secret, is_refused, monkeypatch) -> None:
+    monkeypatch.setenv("SEAMARK_REFUSE_RELAYS", "1")
+    assert bool(refusal(0, proof(0, 1), Proofs(secret, CHALLENGES, 1, 0).to_send(None))) == is_refused

@@ -31,7 +31,7 @@ from seamark._auto.trainers.lightning.loop import (
     trained_batches,
 )
 from seamark._base.patching import replaced, wrapped
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 
 OLD_NOTE = "lightning.json"
@@ -58,7 +58,7 @@ class Files:
         if adapter.run.call.restarts and not continues:
             # The loggers have made their directories before the attempt failed in its setup.
             earlier = {"versions": self._recorded.notes.get(f"versions of {self._note}", ())}
-        self._earlier: dict[str, Any] = gather(earlier)[0]
+        self._earlier: dict[str, Any] = of_rank(0, earlier)
         """The data that earlier attempts recorded.
 
         Its "names" entry maps each path that ModelCheckpoint found unused to the number of batches trained at that
