@@ -191,7 +191,7 @@ class GroupFailures:
         if group.incidents.current is not None:
             return False
         group.idle_until[report.member] = now + report.holds
-        active = group.session.active & group.membership.living
+        active = (member for member in group.session.active if member in group.membership.living)
         return all_idle(now, active, group.requests.completions, group.idle_until)
 
     def store_lost(self, now: float, report: StoreLost) -> list[Effect]:

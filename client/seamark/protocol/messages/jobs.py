@@ -144,6 +144,15 @@ class Roster(Message, frozen=True):
     """By node: the GPUs that are assigned to the job, by local rank. On other nodes the job's environment decides."""
     started_placement: Count = 0
     """If the job is ``running``: the workers of all slots up to this placement were started before."""
+    world_size: Count = 0
+    """If ``slots`` and ``gpus`` are only those of one node (``NodeHello.takes_own_slots``): the number of all slots."""
+    node_count: Count = 0
+    """With ``world_size``: the number of all nodes that have slots."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether ``slots`` has the slots of all nodes."""
+        return not self.world_size
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""

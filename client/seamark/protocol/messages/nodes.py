@@ -31,7 +31,7 @@ class NodeHello(Message, frozen=True):
     The lighthouse connects to ``address`` to see whether a silent node's host lives. ``draining`` says why the node
     takes no workers and its workers leave; it is empty for a node in service. ``unhealthy`` says why the node takes no
     new jobs, although its workers keep running. ``told_jobs``: the agent has just sent the rosters of all its jobs.
-    ``gpus``: None if the agent knows of no GPU.
+    ``gpus``: None if the agent knows of no GPU. ``takes_own_slots``: a ``Roster`` may leave out the other nodes.
     """
 
     type_id = 1
@@ -46,10 +46,11 @@ class NodeHello(Message, frozen=True):
     unhealthy: Remark = ""
     told_jobs: bool = False
     gpus: NodeGpus | None = None
+    takes_own_slots: bool = False
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, gpus=None)
+        return replace(self, gpus=None, takes_own_slots=False)
 
 
 class Beat(Message, frozen=True):

@@ -164,7 +164,9 @@ class AgentSockets:
             raise NotThisHostError(f"{host} is not an address of this host ({error.strerror or error})") from None
         name, port = self._probe_server.sockets[0].getsockname()[:2]
         probe = f"tcp://[{name}]:{port}" if ":" in name else f"tcp://{name}:{port}"
-        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus)
+        self._hello = NodeHello(
+            self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus, takes_own_slots=True
+        )
         self._introduce_to(self._lighthouse)
         self.repeat(self._tick)
         self.repeat(self._beat)
@@ -258,7 +260,7 @@ class AgentSockets:
         node = self._core.node
         hello = replace(self._hello, draining=node.draining, unhealthy=node.unhealthy, told_jobs=told_jobs)
         if daemon is self._lighthouse:
-            daemon.send(replace(hello, gpus=None))
+            daemon.send(hello.for_first_release())
         elif self._release_known or hello.gpus is None:
             # Release 0.1.0 refuses GPUs, and a later one would start jobs without them. So a node with GPUs waits for
             # the answer to its first beat, which shows the release and asks for this introduction.
@@ -324,8 +326,8 @@ class AgentSockets:
     def _heard_release(self, release: str) -> None:
         was_first, self._first_release = self._first_release, not takes_new_fields(release)
         self._release_known = True
-        if was_first and not self._first_release and self._hello is not None and self._hello.gpus is not None:
-            # This coordinator may have got an introduction without GPUs that was meant for the one before it.
+        if was_first and not self._first_release:
+            # This coordinator may have got an introduction without the fields that release 0.1.0 refuses.
             self._introduced_at = time.monotonic()
             self._introduce_to(self._coordinator)
 

@@ -271,6 +271,8 @@ def environment(
     """
     spec = roster.spec
     local_world_size = sum(other.node == slot.node for other in roster.slots)
+    world_size = roster.world_size or len(roster.slots)
+    node_count = roster.node_count or len({other.node for other in roster.slots})
     env = job_environment(spec.env, gpus, roster.gpus.get(slot.node))
     # The job may come from another job's worker, and keepers of earlier releases would pass its number on.
     env.pop(names.MEMORY_FD, None)
@@ -279,12 +281,12 @@ def environment(
     env |= {
         "RANK": str(slot.rank),
         "LOCAL_RANK": str(slot.local_rank),
-        "WORLD_SIZE": str(len(roster.slots)),
+        "WORLD_SIZE": str(world_size),
         "LOCAL_WORLD_SIZE": str(local_world_size),
         "GROUP_RANK": str(slot.group_rank),
-        "GROUP_WORLD_SIZE": str(len({other.node for other in roster.slots})),
+        "GROUP_WORLD_SIZE": str(node_count),
         "ROLE_RANK": str(slot.rank),
-        "ROLE_WORLD_SIZE": str(len(roster.slots)),
+        "ROLE_WORLD_SIZE": str(world_size),
         "MASTER_ADDR": roster.master_addr,
         "MASTER_PORT": str(roster.master_port),
         "TORCHELASTIC_RUN_ID": spec.name,

@@ -54,8 +54,20 @@ class Decision(NamedTuple):
 
 
 def newest_roster(job: OpenJob) -> Roster | None:
-    """The latest roster that a node has; None if no node has one."""
-    return max(job.rosters.values(), key=lambda roster: (roster.generation, roster.placement), default=None)
+    """The latest roster that a node has; None if no node has one.
+
+    If no node has the whole of it, the result has the slots of those that have told their parts.
+    """
+    newest = max(job.rosters.values(), key=_age, default=None)
+    if newest is None or newest.is_whole:
+        return newest
+    slots = [slot for roster in job.rosters.values() if _age(roster) == _age(newest) for slot in roster.slots]
+    return replace(newest, slots=sorted(slots, key=lambda slot: slot.rank))
+
+
+def _age(roster: Roster) -> tuple[int, int, bool]:
+    """Sorts later rosters last, and a whole roster after its parts."""
+    return roster.generation, roster.placement, roster.is_whole
 
 
 def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
@@ -74,6 +86,11 @@ def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
     if (missing or not heard) and waited < (PATIENCE if runs else ABSENCE_PATIENCE):
         hint = "" if runs else ". If that can't happen, cancel the job and submit it again"
         return Decision("wait", f"waits to hear from {listed(missing) or 'the nodes'}{hint}")
+    if newest is not None and not newest.is_whole:
+        if waited < (PATIENCE if runs else ABSENCE_PATIENCE):
+            return Decision("wait", "waits to hear from a node that knows where all ranks are")
+        if runs:
+            return Decision("leave", "no node that knows where all ranks are has answered")
     if not runs:
         return Decision("ended", f", and {listed(missing)} did not answer" if missing else "")
     if newest is None or job.mute:

@@ -25,6 +25,7 @@ from seamarkd.coordinator.model.job import (
     is_in_drill,
     job_health,
     run_of,
+    slot_index,
     success,
     suspects_outage,
     unwrapped,
@@ -80,7 +81,7 @@ class Failures:
                 return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
             return [persist(job)]
         if report.drains:
-            node = next(slot.node for slot in job.slots if slot.member == report.member)
+            node = slot_index(job).by_member[report.member].node
             return self.node_lost(now, job, node, drains=report.drains)
         job.failed.add(report.member)
         if job.drill is not None and is_in_drill(job):
@@ -199,7 +200,7 @@ class Failures:
         if job.state == "STARTING" and node not in self._cluster.nodes and now < self._cluster.settles_at:
             # This coordinator has just started, and the node's agent may not have found it yet.
             return []
-        members = {slot.member for slot in job.slots if slot.node == node} - job.finished - job.failed
+        members = {slot.member for slot in slot_index(job).by_node.get(node, ())} - job.finished - job.failed
         known = self._cluster.nodes.get(node)
         draining = drains or (known.draining if known is not None else "")
         effects: list[Effect] = []

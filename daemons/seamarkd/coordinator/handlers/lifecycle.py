@@ -258,7 +258,9 @@ class Lifecycle:
             return [persist(job)]
         # Until the store is ready, the processes are those of the previous start.
         is_starting = job.state == "STARTING" and job.store.port and job.slots
-        if not is_starting or any(slot.member not in job.processes for slot in job.slots):
+        if not is_starting or len(job.processes) < len(job.slots):
+            return []
+        if any(slot.member not in job.processes for slot in job.slots):
             return []
         job.started_placement = job.placement
         change_state(job, "all-started", f"all {len(job.slots)} workers run" if job.slots[1:] else "its worker runs")
@@ -414,7 +416,7 @@ class Lifecycle:
         job = self._cluster.jobs.get(report.job)
         if job is None:
             return []
-        here = {name for name, node in self._cluster.nodes.items() if node.route == route}
+        here = set(self._cluster.nodes_at(route))
         if job.state in ENDED and here & job.former_nodes:
             job.former_nodes -= here
             return [persist(job)]

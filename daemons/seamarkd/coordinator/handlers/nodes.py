@@ -82,7 +82,7 @@ class Nodes:
             return [Send(route, refusal)] if verdict == "refuse" else []
         self._reconnected.discard(hello.node)
         self.spares.introduced(hello.node)
-        cluster.nodes[hello.node] = Node(
+        node = Node(
             route=route,
             slots=hello.slots,
             last_beat=now,
@@ -95,8 +95,10 @@ class Nodes:
             introduced_at=now,
             gpus=hello.gpus,
             problems=before.problems if before is not None and before.route == route else [],
+            takes_own_slots=hello.takes_own_slots,
         )
-        may_tell = cluster.asks_for_jobs and not cluster.nodes[hello.node].told_jobs
+        cluster.register(hello.node, node)
+        may_tell = cluster.asks_for_jobs and not node.told_jobs
         # Release 0.1.0 names no software, and would refuse the question.
         is_newer = hello.software != ""
         effects: list[Effect] = [
@@ -152,7 +154,7 @@ class Nodes:
             if node not in slots_by_node(job):
                 self.ask_again([node])
             return check
-        return [*check, *self._cluster.to_node(node, self._cluster.roster(now, job))]
+        return [*check, *self._cluster.roster_to_node(job, node, self._cluster.roster(now, job))]
 
     def beat(self, now: float, route: bytes, beat: Beat) -> list[Effect]:
         """Answers a heartbeat. An unknown node is asked to introduce itself."""

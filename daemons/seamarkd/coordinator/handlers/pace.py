@@ -38,7 +38,7 @@ class Paces:
         if not report.times or job.state != "RUNNING":
             return []
         date, pace = now + self._cluster.unix_offset, job.pace
-        if pace.slots != job.slots:
+        if pace.slots is not job.slots:
             pace.place(date, job.slots)
         for member, times in report.times.items():
             pace.add(date, member, times)

@@ -34,7 +34,7 @@ from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import NOT_THE_HOST
-from seamarkd.coordinator.model.job import Job, has_progressed, slots_by_node
+from seamarkd.coordinator.model.job import Job, has_progressed, slot_of, slots_by_node
 from seamarkd.coordinator.model.node_states import DRAIN_FOR_QUARANTINE
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.placement import place
@@ -47,6 +47,8 @@ SAME_FAULT = 60.0
 LONGEST_DRAIN_REASON = 200
 
 Drain = Callable[[float, bytes, DrainNode], list[Effect]]
+EXPECT_INTERVAL = 1.0
+"""Seconds for which a fault that names no host stands for later ones. Each rank of a job may report such a fault."""
 
 
 class Source(NamedTuple):
@@ -88,7 +90,7 @@ class Quarantine:
 
         Call it before applying the restart policy, which may end the job.
         """
-        slot = _slot_of(job, report.member)
+        slot = slot_of(job, report.member)
         if slot is None or report.node not in ("", slot.node):
             return []
         text = sign_in_exit(report)
@@ -104,7 +106,7 @@ class Quarantine:
 
     def failed(self, now: float, job: Job, failure: Failure) -> list[Effect]:
         """Checks a failure from the lighthouse for signs of a hardware fault. ``exited`` handles process exits."""
-        slot = _slot_of(job, failure.member)
+        slot = slot_of(job, failure.member)
         if failure.kind != "faulted" or slot is None or slot.node != failure.node or job.state != "RUNNING":
             return []
         if text := sign_in_cause(failure.cause):
@@ -117,7 +119,7 @@ class Quarantine:
 
     def reported(self, now: float, job: Job, report: SharedState) -> list[Effect]:
         """Handles a worker's own report of a hardware fault on its host."""
-        slot, process = _slot_of(job, report.member), job.processes.get(report.member)
+        slot, process = slot_of(job, report.member), job.processes.get(report.member)
         if slot is None or process is None or process.incarnation != report.incarnation:
             return []
         source = Source(job.submission, job.generation, job.iteration, slot.rank, "")
@@ -171,6 +173,10 @@ class Quarantine:
     # --- verdicts --------------------------------------------------------------------------------------------
 
     def _unplaced(self, now: float, job: Job) -> list[Effect]:
+        at, slots = job.checks_expected
+        if slots is job.slots and now - at < EXPECT_INTERVAL:
+            return []
+        job.checks_expected = now, job.slots
         return self._expect_checks(now, job, list(slots_by_node(job)))
 
     def _expect_checks(self, now: float, job: Job, nodes: Sequence[str]) -> list[Effect]:
@@ -393,10 +399,6 @@ class Quarantine:
     def _order(self, now: float, order: DrainNode) -> list[Effect]:
         """Issues a drain or undrain order as an operator would, and drops the reply meant for the operator."""
         return [effect for effect in self._drain(now, b"", order) if not isinstance(effect, Send) or effect.to]
-
-
-def _slot_of(job: Job, member: str) -> Slot | None:
-    return next((slot for slot in job.slots if slot.member == member), None)
 
 
 def _is_same_fault(first: Source, second: Source) -> bool:

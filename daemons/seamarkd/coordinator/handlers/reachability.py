@@ -99,13 +99,16 @@ class Reachability:
     def failed(self, now: float, job: Job, failure: Failure) -> list[Effect]:
         """Probes connectivity between the job's nodes if a broken link may have caused a rank's failure."""
         cluster = self._cluster
-        nodes = _nodes_of(cluster, job)
         runs = job.state in ("STARTING", "RUNNING", "RESTARTING") and not job.spec.independent
-        if len(nodes) < 2 or not runs or now < job.probed_at + PAUSE or not may_be_a_link(failure.cause):
+        if not runs or now < job.probed_at + PAUSE or not may_be_a_link(failure.cause):
+            return []
+        nodes = _nodes_of(cluster, job)
+        if len(nodes) < 2:
             return []
         job.probed_at = now
         free = cluster.free(now, job)
-        room = [node for node, count in free.items() if count >= job.spec.nproc_per_node and node not in nodes]
+        used = set(nodes)
+        room = [node for node, count in free.items() if count >= job.spec.nproc_per_node and node not in used]
         return self._ask(now, job.spec.name, probes([*nodes, *room[:SPARES]], failure.node))
 
     def _ask(self, now: float, job: str, wanted: Mapping[str, list[str]]) -> list[Effect]:

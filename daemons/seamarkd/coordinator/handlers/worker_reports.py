@@ -54,6 +54,7 @@ from seamarkd.coordinator.model.job import (
     open_outage,
     outage_timeout_of,
     run_of,
+    slot_index,
     suspects_outage,
 )
 from seamarkd.coordinator.model.notes import add_note
@@ -67,6 +68,8 @@ EXITS_KEPT = 1_000
 
 Large jobs remember two per rank. An agent repeats each report until it is acknowledged.
 """
+TIMELINE_SAVES = 8
+"""How often a job is stored while each of its ranks reports one timeline. The next tick stores the rest."""
 
 
 class WorkerReports:
@@ -142,7 +145,7 @@ class WorkerReports:
         # The lighthouse may have ended right after it answered a quorum. Its iteration must not be used again.
         job.iteration = max(job.iteration, report.iteration)
         current = _is_current(job, report)
-        job.incidents.exited(report)
+        job.incidents.exited(report, job.most_ranks)
         if job.state == "STOPPING" and job.outcome == "PENDING":
             return [*self._exited_while_suspending(now, job, report), *acknowledged]
         if job.state == "STOPPING" or report.ordered or not has_slot(job, report):
@@ -156,7 +159,7 @@ class WorkerReports:
             job.outage_errors.setdefault(report.member, "")
         # In an outage or a drill, the exits of a rank's peers and a failing check of storage say nothing about a host.
         judged = [] if suspects_outage(job) or is_in_drill(job) else self._quarantine.exited(now, job, report)
-        node = next(slot.node for slot in job.slots if slot.member == report.member)
+        node = slot_index(job).by_member[report.member].node
         leaves = report.status != 0 and self._quarantine.excuses(now, job, node)
         if job.state == "RESTARTING":
             job.provisional_result = "" if leaves else job.provisional_result
@@ -236,7 +239,8 @@ class WorkerReports:
         recovered = job.incidents.recovered(report.iteration) if report.whereabouts is None else None
         if recovered is not None:
             self._cluster.counts.recovered(recovered)
-        return [persist(job)]
+        is_urgent = recovered is not None or report.whereabouts is not None
+        return [persist(job)] if is_urgent else _persist_timelines(job)
 
     def _first_timeline(self, now: float, job: Job, report: Timeline) -> list[Effect]:
         """Records that a new process has restored its state or completed its first step."""
@@ -247,12 +251,13 @@ class WorkerReports:
             job.protection.restored(now, job.last_step, is_from_memory=is_from_memory)
         if (incident := job.incidents.first_timeline(now, report, date)) is None:
             return []
-        stepped = [stamps for stamps in incident.stamps.values() if stamps.first_step >= 0]
-        if report.stamps.first_step >= 0 and len(stepped) == (len(job.slots) if incident.ended_generation >= 0 else 1):
-            cluster.counts.recovered(incident)
-            if now - (seconds := pause(incident)) < cluster.started_at:
-                # This coordinator has heard of the fault late. The last step is the best time that is known.
-                job.incident_dates[incident.number] = date - seconds
+        restarted = len(job.slots) if incident.ended_generation >= 0 else 1
+        if report.stamps.first_step < 0 or job.incidents.stepped(incident) != restarted:
+            return [*_persist_timelines(job), *cluster.notify_followers(job)]
+        cluster.counts.recovered(incident)
+        if now - (seconds := pause(incident)) < cluster.started_at:
+            # This coordinator has heard of the fault late. The last step is the best time that is known.
+            job.incident_dates[incident.number] = date - seconds
         return [persist(job), *cluster.notify_followers(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
@@ -289,6 +294,12 @@ class WorkerReports:
         job.checks = job.checks.with_verdict(verdict, incident, now + self._cluster.unix_offset)
         self._cluster.counts.verdicts[job.checks.kept[-1].verdict.outcome] += 1
         return [persist(job), *self._cluster.notify_followers(job)]
+
+
+def _persist_timelines(job: Job) -> list[Effect]:
+    """Stores the job if enough timelines are new. Its record has all ranks, so it can't be stored for each of them."""
+    is_due = job.incidents.unstored_timelines * TIMELINE_SAVES >= len(job.slots)
+    return [persist(job)] if is_due else []
 
 
 def _decoded(message: SharedState, kind: type[T]) -> T | None:
@@ -375,8 +386,10 @@ def _take_save(now: float, job: Job, message: SharedState) -> bool:
         if training.saves < 0 and training.training != next(reversed(job.trainings), None):
             job.protection.interrupted()
             job.protection.forget_snapshots()
+        known = job.trainings.get(training.training)
         take_training(job.trainings, training)
-        return True
+        # Each host reports the same emergency checkpoint.
+        return training.saves < 0 or job.trainings.get(training.training) != known
     if (report := _decoded(message, SaveReport)) is None:
         return False
     before = unsaved(job.disks)

@@ -186,7 +186,9 @@ class Accounts:
             case Timeline(whereabouts=None):
                 if message.stamps.first_step >= 0:
                     iteration = job.iteration if message.plain_loop else message.iteration
-                    self._first_step(job, account, iteration, _repeated(job, message.stamps))
+                    # Only the first report after an interruption needs this, and it may look at all ranks.
+                    repeated = _repeated(job, message.stamps) if account.interrupted else -1
+                    self._first_step(job, account, iteration, repeated)
             case JobProgress():
                 self._progress(now, job, account, message)
             case LeaseShard() if job.spec.independent:

@@ -32,7 +32,7 @@ from seamarkd.coordinator.model.accounting import is_fault
 from seamarkd.coordinator.model.drill import with_stage
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
 from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
-from seamarkd.coordinator.model.job import Job, as_drill, slots_by_node
+from seamarkd.coordinator.model.job import Job, as_drill, slot_index, slots_by_node
 from seamarkd.coordinator.model.links import Link
 from seamarkd.coordinator.model.node_states import NO_FAULTS
 from seamarkd.coordinator.model.quarantine import Trial
@@ -117,6 +117,8 @@ class Node(Struct):
     gpus: NodeGpus | None = None
     problems: list[str] = field(default_factory=list)
     """The node's problems as of its agent's last heartbeat."""
+    takes_own_slots: bool = False
+    """Whether the node's agent needs only its own slots in a roster. Those up to release 0.6.0 need all."""
 
 
 class Cluster:
@@ -160,6 +162,8 @@ class Cluster:
         """The GPUs that belong to the slots in ``reserved``, by job."""
         self.counts = Counts()
         self._request = epoch << REQUEST_SHIFT
+        self._names_by_route: dict[bytes, list[str]] = {}
+        """The cache of ``nodes_at``; empty if a node has registered since its last call."""
 
     def next_request(self) -> int:
         """A new request number."""
@@ -170,9 +174,21 @@ class Cluster:
         """Whether the node has sent a heartbeat lately."""
         return node in self.nodes and now - self.nodes[node].last_beat < NODE_SILENT
 
+    def register(self, name: str, node: Node) -> None:
+        """Adds a node, or replaces the one of this name."""
+        self.nodes[name] = node
+        self._names_by_route.clear()
+
+    def nodes_at(self, route: bytes) -> list[str]:
+        """The nodes whose agent has this route."""
+        if not self._names_by_route:
+            for name, node in self.nodes.items():
+                self._names_by_route.setdefault(node.route, []).append(name)
+        return [name for name in self._names_by_route.get(route, ()) if name in self.nodes]
+
     def node_at(self, route: bytes) -> str | None:
         """The node whose agent has this route."""
-        return next((name for name, node in self.nodes.items() if node.route == route), None)
+        return next(iter(self.nodes_at(route)), None)
 
     def has_told(self, now: float, node: str) -> bool:
         """Whether it is known which jobs the node runs, as far as its agent can tell."""
@@ -298,9 +314,28 @@ class Cluster:
             started_placement=job.started_placement,
         )
 
+    def roster_to_node(self, job: Job, node: str, roster: Roster) -> list[Effect]:
+        """Sends the job's roster to one node. Most nodes of a large job get only their own slots and GPUs."""
+        known, index = self.nodes.get(node), slot_index(job)
+        if known is None:
+            return []
+        if not known.takes_own_slots or node in index.witnesses or node not in index.by_node:
+            return self.to_node(node, roster)
+        own = replace(
+            roster,
+            slots=index.by_node[node],
+            gpus={node: job.gpus[node]} if node in job.gpus else {},
+            world_size=len(job.slots),
+            node_count=len(index.by_node),
+        )
+        return self.to_node(node, own)
+
     def update_nodes(self, now: float, job: Job) -> list[Effect]:
         """Sends the roster to the nodes. If the lighthouse has yet to acknowledge it, they get it after that."""
-        return [] if job.roster_request else self.to_nodes(job, self.roster(now, job))
+        if job.roster_request:
+            return []
+        roster = self.roster(now, job)
+        return [effect for node in slots_by_node(job) for effect in self.roster_to_node(job, node, roster)]
 
     def announce(self, now: float, job: Job) -> list[Effect]:
         """Sends the roster to the lighthouse. The nodes get it afterwards, because they report to the lighthouse."""

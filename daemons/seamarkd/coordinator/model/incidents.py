@@ -7,7 +7,8 @@ Timelines say when each worker was told, had aborted and was back. Pure: all tim
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections import OrderedDict
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from seamark.protocol.messages import (
     FailureEvent,
     Incident,
     QuorumEvent,
+    Stamps,
     Timeline,
     Whereabouts,
     WorkerExited,
@@ -31,21 +33,43 @@ KEPT = 1_000
 """Maximum number of incidents kept in memory per job. Incident numbers keep increasing."""
 RECENT = 64
 """Number of recent incidents that a late report is matched against."""
+MOST_FAILURES = 128
+"""Number of failures in an incident from which later exits are left out. The exit of one rank can end all others."""
 EXPLAIN_INTERVAL = 100
 """In a job with many ranks, the number of further reports after which a hang is analyzed again."""
 _NUMBERS = re.compile(r"0x[0-9a-f]+|\d+")
 """Matches numbers such as process ids and addresses, which differ between otherwise identical faults."""
 
 
+class _Timelines:
+    """The stamps of an incident while its ranks report them, and the number of those with a first step."""
+
+    def __init__(self, stamps: Mapping[str, Stamps]) -> None:
+        self.stamps = dict(stamps)
+        self.stepped = sum(own.first_step >= 0 for own in stamps.values())
+
+    def put(self, member: str, stamps: Stamps) -> None:
+        """Adds or replaces the stamps of a member."""
+        known = self.stamps.get(member)
+        if known is not None and known.first_step >= 0:
+            self.stepped -= 1
+        if stamps.first_step >= 0:
+            self.stepped += 1
+        self.stamps[member] = stamps
+
+
 class IncidentLog:
-    """The incidents of one job, oldest first."""
+    """The incidents of one job, oldest first.
+
+    Their ``stamps`` change in place, because a copy for each rank's report would take quadratic time.
+    """
 
     def __init__(self, incidents: list[Incident] | None = None) -> None:
         self.incidents = incidents or []
         last = self.incidents[-1] if self.incidents else None
         self._open = last is not None and last.next_iteration < 0 and not last.closed
-        self._exits: dict[str, WorkerExited] = {}
-        self._starts: dict[str, WorkerStarted] = {}
+        self._exits: OrderedDict[str, WorkerExited] = OrderedDict()
+        self._starts: OrderedDict[str, WorkerStarted] = OrderedDict()
         """The start report of each replacement, keyed by the incarnation that it replaces."""
         self._whereabouts: dict[int, dict[int, Whereabouts]] = {}
         """By iteration and rank: where the rank was when a hang ended the iteration."""
@@ -55,6 +79,12 @@ class IncidentLog:
         """The number of the incident that has caused the last restart of all workers; 0 if there was none."""
         self._changed: set[int] = set()
         self._unaccounted: set[int] = set()
+        self._timelines = _Timelines({})
+        """Of the incident that has got the latest timeline."""
+        self._stamped: set[int] = set()
+        """The incidents with new timelines. The accounts get them when they are stored."""
+        self.unstored_timelines = 0
+        """The number of timelines since the last call of ``take_changed``."""
 
     def take_unaccounted(self) -> list[Incident]:
         """The incidents that are new or have changed since the last call, for the accounts."""
@@ -83,6 +113,10 @@ class IncidentLog:
         """How the processes of a generation have ended, in the order of the reports."""
         return [one for one in self._exits.values() if one.generation == generation]
 
+    def has_exited(self, incarnation: str, generation: int) -> bool:
+        """Whether this process is known to have ended in this generation."""
+        return incarnation in self._exits and self._exits[incarnation].generation == generation
+
     @property
     def unanswered(self) -> int:
         """The iteration that the open incident has ended, and that no quorum follows yet; -2 if there is none."""
@@ -90,9 +124,13 @@ class IncidentLog:
 
     def take_changed(self) -> tuple[Incident, ...]:
         """The incidents that have changed since the last call."""
-        changed = tuple(incident for incident in self.incidents if incident.number in self._changed)
+        changed = [incident for incident in self.incidents if incident.number in self._changed]
         self._changed.clear()
-        return changed
+        self._unaccounted |= self._stamped
+        self._stamped.clear()
+        self.unstored_timelines = 0
+        # Another thread writes them to the database.
+        return tuple(replace(incident, stamps=incident.stamps.copy()) for incident in changed)
 
     @property
     def count(self) -> int:
@@ -124,7 +162,7 @@ class IncidentLog:
         return next((count for count, way in enumerate(ways) if way != ways[0]), len(ways))
 
     def failed(self, event: FailureEvent, *, alone: bool = False) -> bool:
-        """Adds a failure to the open incident, or begins a new one. False if the failure is known already.
+        """Adds a failure to the open incident, or begins a new one. False if it is known already, or left out.
 
         ``alone`` means that the other ranks don't restart, so that no quorum will close the incident.
         """
@@ -138,6 +176,8 @@ class IncidentLog:
         is_late = exited is not None and exited.generation <= self.ended_generation
         if (is_late and self.count == self._restarted_after) or (self._continues(failure) if alone else self._open):
             incident = self.incidents[-1]
+            if _is_one_too_many(incident, failure):
+                return False
             failures = sorted([*incident.failures, failure], key=_precedence)
             self._change(-1, replace(incident, failures=failures, started=incident.started | started))
             self._explain(failure.iteration)
@@ -201,10 +241,11 @@ class IncidentLog:
             self.incidents[-1] = replace(incident, standstill=seconds)
             self._changed.add(incident.number)
 
-    def exited(self, report: WorkerExited) -> None:
-        """Adds how a process ended. Its loss may have been published before this was known."""
+    def exited(self, report: WorkerExited, ranks: int = 0) -> None:
+        """Adds how a process of a job with so many ``ranks`` ended. Its loss may have been published before or not."""
         self._exits[report.incarnation] = report
-        _bound(self._exits)
+        # Without its exit, the late loss of a rank would begin another incident.
+        _bound(self._exits, max(KEPT, ranks))
         for position in self._latest():
             incident = self.incidents[position]
             if any(failure.incarnation == report.incarnation for failure in incident.failures):
@@ -218,7 +259,7 @@ class IncidentLog:
         if not report.replaces:
             return
         self._starts[report.replaces] = report
-        _bound(self._starts)
+        _bound(self._starts, KEPT)
         for position in self._latest():
             incident = self.incidents[position]
             if any(failure.incarnation == report.replaces for failure in incident.failures):
@@ -243,8 +284,7 @@ class IncidentLog:
         for position in range(len(self.incidents) - 1, -1, -1):
             incident = self.incidents[position]
             if incident.next_iteration == report.iteration and not report.plain_loop:
-                stamps = {**incident.stamps, report.member: report.stamps}
-                self._change(position, replace(incident, stamps=stamps))
+                self._stamp(position, incident, report.member, report.stamps)
                 return True
         return False
 
@@ -269,7 +309,7 @@ class IncidentLog:
                 stamps = replace(stamps, first_step=now) if has_stepped else stamps
                 if has_stepped and 0 <= incident.last_step_date < date and not incident.longest_pause:
                     incident = replace(incident, longest_pause=date - incident.last_step_date)
-                self._change(position, replace(incident, stamps={**incident.stamps, report.member: stamps}))
+                self._stamp(position, incident, report.member, stamps)
                 return self.incidents[position]
         return None
 
@@ -279,7 +319,23 @@ class IncidentLog:
         if found is None or len(found.stamps) < len(found.members):
             return None
         # The next fault may come before the first step of a rank.
-        return found if all(stamps.first_step >= 0 for stamps in found.stamps.values()) else None
+        return found if self.stepped(found) == len(found.stamps) else None
+
+    def stepped(self, incident: Incident) -> int:
+        """The number of ranks that have reported their first step after an incident."""
+        return self._timelines_of(incident).stepped
+
+    def _timelines_of(self, incident: Incident) -> _Timelines:
+        return self._timelines if incident.stamps is self._timelines.stamps else _Timelines(incident.stamps)
+
+    def _stamp(self, position: int, incident: Incident, member: str, stamps: Stamps) -> None:
+        """Puts ``incident`` at this position, with the stamps of one more member."""
+        self._timelines = self._timelines_of(incident)
+        self._timelines.put(member, stamps)
+        self.incidents[position] = replace(incident, stamps=self._timelines.stamps)
+        self._changed.add(incident.number)
+        self._stamped.add(incident.number)
+        self.unstored_timelines += 1
 
     def _explain(self, iteration: int) -> bool:
         """Writes into the cause of a hang which ranks were waited for. False if there is no such incident.
@@ -388,9 +444,16 @@ def _first_line(failure: Failure) -> str:
     return failure.cause.text.partition("\n")[0]
 
 
-def _bound(reports: dict[str, Any]) -> None:
-    while len(reports) > KEPT:
-        del reports[next(iter(reports))]
+def _bound(reports: OrderedDict[str, Any], most: int) -> None:
+    while len(reports) > most:
+        reports.popitem(last=False)
+
+
+def _is_one_too_many(incident: Incident, failure: Failure) -> bool:
+    """Whether ``failure`` is an exit that can't be the root cause of an incident which has many failures already."""
+    if len(incident.failures) < MOST_FAILURES or failure.cause.kind not in ("exit", "signal"):
+        return False
+    return _precedence(failure) >= _precedence(incident.failures[0])
 
 
 def _precedence(failure: Failure) -> tuple[int, float]:

@@ -42,6 +42,7 @@ from seamarkd.coordinator.model.protection import JobProtection
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
 from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_cures
 from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, present_disk, saving, unsaved
+from seamarkd.coordinator.model.slot_index import SlotIndex
 from seamarkd.coordinator.model.waits import JobWaits
 from seamarkd.coordinator.shards.service import JobShards
 
@@ -302,6 +303,8 @@ class Job(Struct):
     last_step_at: float = 0.0
     probed_at: float = -math.inf
     """When the job's nodes were last asked whether they reach each other."""
+    checks_expected: tuple[float, list[Slot] | None] = (-math.inf, None)
+    """When the health checks of all the job's nodes were last expected after a fault, and its slots at that time."""
     progress: Progress = field(default_factory=Progress)
     limits_itself: bool = False
     """The script limits its restarts in process, with ``RetryController``."""
@@ -340,23 +343,29 @@ class Job(Struct):
     lack_imports: set[str] = field(default_factory=set)
     """Warm nodes that have not been told what the workers import."""
     ask_imports_at: float = 0.0
-    slots_counted: tuple[list[Slot], dict[str, int]] = field(default_factory=lambda: ([], {}))
-    """The cache of ``slots_by_node``: a list of slots and its result."""
+    indexed_slots: SlotIndex = field(default_factory=lambda: SlotIndex([]))
+    """The cache of ``slot_index``."""
 
 
-def slots_by_node(job: Job) -> Mapping[str, int]:
-    """The number of the job's slots on each node, in the order of the ranks.
+def slot_index(job: Job) -> SlotIndex:
+    """The job's slots by member and by node.
 
     The result is cached, because each of a thousand nodes may ask for it. This works because a list of slots is never
     changed, only replaced.
     """
-    slots, found = job.slots_counted
-    if slots is not job.slots:
-        found = {}
-        for slot in job.slots:
-            found[slot.node] = found.get(slot.node, 0) + 1
-        job.slots_counted = job.slots, found
-    return found
+    if job.indexed_slots.slots is not job.slots:
+        job.indexed_slots = SlotIndex(job.slots)
+    return job.indexed_slots
+
+
+def slots_by_node(job: Job) -> Mapping[str, int]:
+    """The number of the job's slots on each node, in the order of the ranks."""
+    return slot_index(job).counts
+
+
+def slot_of(job: Job, member: str) -> Slot | None:
+    """The member's slot; None if it has none."""
+    return slot_index(job).by_member.get(member)
 
 
 def record(job: Job) -> JobRecord:
@@ -593,10 +602,10 @@ def as_drill(job: Job, failure: Failure) -> Failure:
     if drill is None or drill.generation is None or failure.cause.kind not in ("exit", "signal"):
         return failure
     # The lighthouse's event may be slower than the restart.
-    ended = {drill.incarnation, *(report.incarnation for report in job.incidents.exits(drill.generation))}
-    if is_in_drill(job):
-        ended |= {process.incarnation for process in job.processes.values()}
-    return drill.in_place_of(failure) if failure.incarnation in ended else failure
+    if failure.incarnation == drill.incarnation or job.incidents.has_exited(failure.incarnation, drill.generation):
+        return drill.in_place_of(failure)
+    process = job.processes.get(failure.member) if is_in_drill(job) else None
+    return drill.in_place_of(failure) if process is not None and process.incarnation == failure.incarnation else failure
 
 
 def run_of(job: Job, iteration: int) -> Run:
@@ -658,8 +667,8 @@ def uses_node(job: Job, node: str) -> bool:
 
 def has_slot(job: Job, report: WorkerStarted | WorkerExited) -> bool:
     """Whether the worker's member has its slot on the reporting node. A disconnected node may have lost the slot."""
-    node = next((slot.node for slot in job.slots if slot.member == report.member), None)
-    return node is not None and report.node in ("", node)
+    slot = slot_of(job, report.member)
+    return slot is not None and report.node in ("", slot.node)
 
 
 def take_store(job: Job, report: StoreReady, node: str) -> None:

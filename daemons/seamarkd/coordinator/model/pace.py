@@ -133,7 +133,7 @@ class JobPace:
     """
 
     def __init__(self) -> None:
-        self.slots: list[Slot] = []
+        self.slots: Sequence[Slot] = ()
         self.ranks: dict[str, RankPace] = {}
         self.curve = Curve()
         self.moves: deque[Move] = deque(maxlen=MOVES)
@@ -150,7 +150,7 @@ class JobPace:
         """
         if nodes := {slot.node for slot in self.slots}:
             self.moves += [Move(now, node) for node in dict.fromkeys(slot.node for slot in slots) if node not in nodes]
-        self.slots = list(slots)
+        self.slots = slots
         if {slot.member for slot in slots} != self.ranks.keys():
             self.ranks, self.slowness = {slot.member: RankPace(slot) for slot in slots}, None
         for slot in slots:

@@ -76,6 +76,7 @@ NEW = {
     *("ShardDecision.unix",),
     *("Beat.problems", "NodeStatus.problems", "NodeStatus.host"),
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
+    *("NodeHello.takes_own_slots", "Roster.world_size", "Roster.node_count"),
     "CoordinatorStatus.incarnation",
     "BeatAnswer.waiting",
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
