@@ -22,6 +22,7 @@ import msgspec
 from obstore import exceptions
 from obstore.store import from_url
 
+from seamark._base.open_files import close_all_from
 from seamark._objects.billing import note_on_deleted_objects
 from seamark._objects.bucket import LARGE, LONGEST_TRANSFER, RETRYING, BucketRequest, has_input, receive, send
 from seamark._objects.credentials import bucket_of
@@ -142,7 +143,7 @@ def _serve(descriptor: int) -> None:
 
 def main() -> None:
     # The job's memory and the rank's sockets must not outlive the rank in this process.
-    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    close_all_from(3)
     with contextlib.suppress(OSError), socket.socket(fileno=0) as requests:
         requests.setblocking(True)
         while descriptors := socket.recv_fds(requests, 1, 1)[1]:

@@ -25,6 +25,7 @@ from typing import Any
 import psutil
 from msgspec import Struct
 
+from seamark._base import open_files
 from seamark._base.scheduling import unhurried
 from seamark._base.system_calls import pidfd_open
 from seamarkd.agent.host.processes import ends_within
@@ -115,7 +116,12 @@ async def _run(check: str, arguments: Sequence[str], timeout: float) -> Finding:
         os.set_blocking(writer, True)
         with unhurried():
             process = subprocess.Popen(
-                arguments, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer, start_new_session=True
+                arguments,
+                stdin=subprocess.DEVNULL,
+                stdout=writer,
+                stderr=writer,
+                start_new_session=True,
+                preexec_fn=open_files.restorer(),
             )
     except OSError as error:
         os.close(reader)

@@ -20,6 +20,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 import click
 import zmq
 
+from seamark._base import open_files
 from seamark._base.container_init import fork_below_init
 from seamark._base.scheduling import be_prompt
 from seamarkd.config.addresses import addresses_of
@@ -103,6 +104,7 @@ def run(
     ``instance`` is the number of an agent on its host.
     """
     be_prompt()
+    open_files.raise_limit()
     logs.configure(role, chosen.log.level, chosen.log.format)
     if "SUPERVISOR_ENABLED" in os.environ:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGHUP, 0, 0, 0)

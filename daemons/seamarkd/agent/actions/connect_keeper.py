@@ -16,6 +16,7 @@ from pathlib import Path
 
 from msgspec import convert
 
+from seamark._base import open_files
 from seamark._base.scheduling import unhurried
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessInfo, Ready
@@ -91,6 +92,8 @@ async def start_keeper(
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
+                # A job's copy of an earlier release passes its own limit on to the workers.
+                preexec_fn=open_files.restorer(),
             )
     except OSError as error:
         raise KeeperError("spawn", f"can't start the fork server with {python} in {cwd}: {explained(error)}") from error

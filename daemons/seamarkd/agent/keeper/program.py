@@ -21,7 +21,7 @@ from .server.connection import CannotListenError, Listener, leads_here, listen_a
 from .server.job_code import DIRECTORY, JobCode, back_up_own_copy
 from .server.launch import Launcher
 from .server.loop import Keeper
-from .shared import source_files
+from .shared import open_files, source_files
 
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -46,6 +46,8 @@ def keep(options: argparse.Namespace) -> Task:
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")
+    # This comes after the imports, so that workers keep a limit that a preloaded module has set.
+    open_files.raise_limit()
     keeper = Keeper(options.job, listener, Launcher(environ, preloaded, code, memory), preloaded, options.linger)
     forked = keeper.serve()
     if forked is not None:
@@ -87,6 +89,7 @@ def run(argv: list[str]) -> NoReturn:
     with contextlib.suppress(PermissionError):
         os.setsid()
     restore(os.environ)
+    open_files.restore_after_exec(os.environ)
     task = main(argv)
     show_command_line(task.command_line())
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]

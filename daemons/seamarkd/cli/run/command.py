@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from seamark._base import open_files
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
@@ -174,6 +175,7 @@ def run(
                         Another one kills the ranks. For a job of the cluster, press it twice within 5 s
       SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
     """
+    open_files.raise_limit()
     given = given_options()
     if attach is not None:
         if script is not None or standalone:

@@ -16,6 +16,7 @@ from typing import Any
 from ..base.huge_pages import with_huge_pages
 from ..base.memory import AFTER_EXEC, MEMORY_FD
 from ..base.records import PROGRESS_FD
+from ..shared import open_files
 from .store import Store
 from .worker import KEEPER_DIRECTORY, Worker
 
@@ -72,6 +73,7 @@ class ForkedChild:
             signal.signal(number, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         close_keeper()
+        open_files.restore_limit()
         spec = self.wait_for_spec()
         if not spec.stdin:
             null = os.open("/dev/null", os.O_RDONLY)
@@ -140,7 +142,7 @@ def spawn(spec: ChildSpec, program: str) -> int:
         actions.append((os.POSIX_SPAWN_DUP2, spec.task.listener, 4))
     if spec.gate is not None:
         actions.append((os.POSIX_SPAWN_DUP2, spec.gate, 4))
-    env = with_huge_pages(spec.env) | {PROGRESS_FD: "3"}
+    env = with_huge_pages(spec.env) | open_files.variables_for_exec() | {PROGRESS_FD: "3"}
     if spec.memory is not None:
         # This comes last, because one of the others may have that number.
         actions.append((os.POSIX_SPAWN_DUP2, spec.memory, AFTER_EXEC))

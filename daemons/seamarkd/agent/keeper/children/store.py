@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ..base.requests import Refused
+from ..shared import open_files
 
 
 @dataclass
@@ -33,6 +34,8 @@ class Store:
         # Slurm sends them to every process of a job. The ranks save a checkpoint then, and need their store for it.
         for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, signal.SIG_IGN)
+        # Each rank of the job connects to this process.
+        open_files.raise_limit()
         look_up_hosts_in_files()
         tcp_store = load_tcp_store()
         # The TCPStore also connects to itself as a client, which needs a real address.

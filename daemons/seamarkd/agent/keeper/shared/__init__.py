@@ -10,6 +10,7 @@ was installed with this keeper. They may import only the standard library and, b
     job_settings    the job's variables, with their ``setting_types``
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
+    open_files      raises the limit of descriptors, and restores it for workers
     own_descriptor  keeps the job's memory from programs that a worker starts
     patching        replaces functions, for the other modules here
     source_files    logs the user's files that a worker runs
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
         job_settings,
         main_script,
         marks,
+        open_files,
         own_descriptor,
         source_files,
         system_calls,
@@ -43,6 +45,7 @@ __all__ = [
     "job_settings",
     "main_script",
     "marks",
+    "open_files",
     "own_descriptor",
     "source_files",
     "system_calls",
