@@ -1,0 +1,44 @@
+"""A job with more hosts than get the whole roster."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from harness.ports import free_port
+from seamarkd.coordinator.model.slot_index import WHOLE_ROSTERS
+from support.standalone import Run
+
+pytestmark = pytest.mark.integration
+
+HOSTS = WHOLE_ROSTERS + 1
+SCRIPT = """
+import os, pathlib, sys, time
+names = "WORLD_SIZE", "GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK"
+rank, restarts = os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]
+if restarts == "0":
+    time.sleep(1 if rank == "3" else 60)
+    sys.exit(1)
+pathlib.Path(sys.argv[1], f"rank-{rank}").write_text(" ".join(os.environ[name] for name in names))
+"""
+
+
+def test_each_rank_knows_the_size_of_its_job_after_a_restart(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    options = ["--nnodes", str(HOSTS), "--nproc-per-node", "2", "--max-restarts", "1", "--preload", "none"]
+    options += ["--master-addr", "127.0.0.1", "--local-addr", "127.0.0.1", "--master-port", str(free_port())]
+    env = {**os.environ, "SEAMARK_SECRET": secrets.token_hex(32), "XDG_STATE_HOME": str(tmp_path / "state")}
+    with ExitStack() as stack:
+        runs = []
+        for host in range(HOSTS):
+            own = [*options, "--node-rank", str(host)]
+            runs.append(Run(tmp_path / str(host), *own, env=env, script=script, arguments=(str(tmp_path),)))
+            stack.callback(runs[-1].close)
+        assert [run.finish() for run in runs] == [0] * HOSTS, runs[0].text()
+    seen = [(tmp_path / f"rank-{rank}").read_text() for rank in range(2 * HOSTS)]
+    assert seen == [f"{2 * HOSTS} {HOSTS} 2 {rank // 2}" for rank in range(2 * HOSTS)]
