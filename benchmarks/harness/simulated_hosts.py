@@ -152,6 +152,14 @@ class SimulatedHosts:
             self._report_timelines(m.Stamps(answered=self._now, first_step=first_step), self._iteration)
         self._second()
 
+    def finish(self) -> None:
+        """Lets the script of each rank end."""
+        for slot in self._all_slots():
+            worker = (0, JOB, self._generation, slot.member, self._running.pop(slot.member))
+            exited = m.WorkerExited(*worker, 0, False, True, False, "", "log", [], 0, node=slot.node)
+            self._to_coordinator(slot.node.encode(), exited)
+        self._deliver()
+
     # --- the hosts -------------------------------------------------------------------------------------------
 
     def _all_slots(self) -> list[m.Slot]:

@@ -87,7 +87,7 @@ from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
 from seamarkd.coordinator.model.accounts import Accounts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
-from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.effects import Effect, persist_and_answer
 from seamarkd.coordinator.model.gpus import note_sharing
 from seamarkd.coordinator.model.job import Job, JobRecord, restored, uses_node
 from seamarkd.coordinator.shards.records import SavedShards
@@ -448,8 +448,8 @@ class Coordinator:
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)
-            if job.incidents.unstored_timelines:
-                effects.append(persist(job))
+            if job.incidents.unstored_timelines or job.held_answers:
+                effects += persist_and_answer(job)
         self._nodes.note_waiting_jobs()
         effects += self._nodes.spares.tick(now)
         effects += [effect for job in note_sharing(cluster) for effect in cluster.notify_followers(job)]

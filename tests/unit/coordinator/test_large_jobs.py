@@ -15,12 +15,14 @@ from msgspec.structs import replace
 from harness.simulated_hosts import SimulatedHosts
 from seamark.protocol.messages import (
     IN_MEMORY,
+    Acknowledged,
     NodeHello,
     Policy,
     Roster,
     SharedState,
     Stamps,
     Timeline,
+    WorkerExited,
 )
 from seamarkd.agent.actions.start_workers import environment
 from seamarkd.common.effects import Send
@@ -64,10 +66,10 @@ def life(ranks: int, policy: Policy, restart: str) -> dict[tuple[str, str], int]
         "all crash": lambda: hosts.restart(peers_crash=True),
         "in process": hosts.restart_in_process,
     }
-    phases = {"start": hosts.start, "steps": hosts.train, "restart": restarts[restart]}
+    phases = {"start": hosts.start, "steps": hosts.train, "restart": restarts[restart], "end": hosts.finish}
     counts = {phase: counted(hosts, action) for phase, action in phases.items()}
     (incident,) = hosts.job.incidents.incidents
-    assert len(incident.stamps) == ranks
+    assert (len(incident.stamps), hosts.job.state) == (ranks, "SUCCEEDED")
     return {(phase, what): count for phase in phases for what, count in counts[phase].items()}
 
 
@@ -156,6 +158,17 @@ def test_the_next_tick_stores_timelines_and_no_later_one_changes_what_is_being_s
     assert saves(core.tick(NOW)) == []
     report("job/1")
     assert list(save.incidents[0].stamps) == ["job/0"]
+
+
+def test_a_rank_that_has_finished_is_acknowledged_only_after_it_is_stored() -> None:
+    hosts = started(80)
+    incarnation = hosts.job.processes["job/0"].incarnation
+    report = WorkerExited(7, "job", 0, "job/0", incarnation, 0, False, True, False, "", "log", [], 0)
+    early = [effect for _ in range(2) for effect in hosts.coordinator.handle(NOW, b"node-0000", report)]
+    assert [effect for effect in early if isinstance(effect, Send | Persist)] == []
+    *_, save, answer = hosts.coordinator.tick(NOW)
+    assert (saves([save])[0].record.finished, answer) == (["job/0"], Send(b"node-0000", Acknowledged(7)))
+    assert hosts.coordinator.handle(NOW, b"node-0000", report) == [answer]
 
 
 def test_ranks_that_all_crash_are_one_incident_with_the_killed_rank_as_its_cause() -> None:

@@ -52,10 +52,7 @@ class Failures:
     def worker_ended(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
         """Handles the exit of a current-generation worker that was not ordered to stop."""
         rank = report.member.rpartition("/")[2]
-        # On a draining node, exit code 0 may only mean that the worker was asked to end.
-        nothing_left = job.spec.independent and job.shards is not None and job.shards.finished
-        ended_well = report.completed and report.status in (0, UNKNOWN_STATUS)
-        if ended_well or (nothing_left and report.status == 0):
+        if has_finished(job, report):
             job.finished.add(report.member)
             return self._apply_policy(now, job, "worker-finished", "")
         job.log_tail = report.log_tail
@@ -281,6 +278,14 @@ class Failures:
             case _:
                 job.sentence = f"{why}; {groups} {'continues' if is_one else 'continue'}" if why else job.sentence
                 return [persist(job)]
+
+
+def has_finished(job: Job, report: WorkerExited) -> bool:
+    """Whether a worker has exited because its work is done."""
+    # On a draining node, exit code 0 may only mean that the worker was asked to end.
+    nothing_left = job.spec.independent and job.shards is not None and job.shards.finished
+    ended_well = report.completed and report.status in (0, UNKNOWN_STATUS)
+    return ended_well or (nothing_left and report.status == 0)
 
 
 def _can_not_start(now: float, job: Job, report: WorkerExited) -> str:

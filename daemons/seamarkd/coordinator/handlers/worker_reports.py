@@ -37,14 +37,14 @@ from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
-from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.failures import Failures, has_finished
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.checks import thinned
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.drill import NO_DRILL, Drill
-from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.effects import Effect, persist, persist_and_answer
 from seamarkd.coordinator.model.job import (
     Job,
     Process,
@@ -52,6 +52,7 @@ from seamarkd.coordinator.model.job import (
     has_trained,
     is_in_drill,
     open_outage,
+    others_run,
     outage_timeout_of,
     run_of,
     slot_index,
@@ -68,8 +69,8 @@ EXITS_KEPT = 1_000
 
 Large jobs remember two per rank. An agent repeats each report until it is acknowledged.
 """
-TIMELINE_SAVES = 8
-"""How often a job is stored while each of its ranks reports one timeline. The next tick stores the rest."""
+SAVES_PER_ROUND = 8
+"""How often a job is stored while each of its ranks reports a timeline, or finishes. The next tick stores the rest."""
 
 
 class WorkerReports:
@@ -131,14 +132,17 @@ class WorkerReports:
 
     def exited(self, now: float, route: bytes, report: WorkerExited) -> list[Effect]:
         """Handles the exit of a worker process. The agent repeats the report until the consequences are durable."""
-        acknowledged: list[Effect] = [Send(route, Acknowledged(report.request))]
+        answer = Send(route, Acknowledged(report.request))
         job = self._cluster.jobs.get(report.job)
-        if job is not None:
-            acknowledged = [*self._shards.exited(now, job, report), *acknowledged]
-        if job is None or report.generation != job.generation or job.state in ENDED:
+        if job is None:
+            return [answer]
+        released = self._shards.exited(now, job, report)
+        acknowledged: list[Effect] = [*released, answer]
+        if report.generation != job.generation or job.state in ENDED:
             return acknowledged
         if report.incarnation in job.exited:
-            return acknowledged
+            # The first report may not be stored yet. The agent repeats it again.
+            return released if job.held_answers and report.member in job.finished else acknowledged
         job.exited[report.incarnation] = report.member
         if len(job.exited) > max(EXITS_KEPT, 2 * len(job.slots)):
             del job.exited[next(iter(job.exited))]
@@ -164,7 +168,15 @@ class WorkerReports:
         if job.state == "RESTARTING":
             job.provisional_result = "" if leaves else job.provisional_result
             return [*judged, *acknowledged]
+        if has_finished(job, report) and others_run(job) and not leaves:
+            # No policy acts on this, so a large job is neither judged nor stored for each rank.
+            job.finished.add(report.member)
+            job.held_answers.append(answer)
+            is_due = len(job.held_answers) * SAVES_PER_ROUND >= len(job.slots)
+            stored = persist_and_answer(job) if is_due else []
+            return [*judged, *released, *stored, *self._cluster.notify_followers(job)]
         return [
+            *(persist_and_answer(job) if job.held_answers else []),
             *judged,
             *self._failures.worker_ended(now, job, report),
             *(self._quarantine.move(now, job, node, report) if leaves else []),
@@ -298,7 +310,7 @@ class WorkerReports:
 
 def _persist_timelines(job: Job) -> list[Effect]:
     """Stores the job if enough timelines are new. Its record has all ranks, so it can't be stored for each of them."""
-    is_due = job.incidents.unstored_timelines * TIMELINE_SAVES >= len(job.slots)
+    is_due = job.incidents.unstored_timelines * SAVES_PER_ROUND >= len(job.slots)
     return [persist(job)] if is_due else []
 
 

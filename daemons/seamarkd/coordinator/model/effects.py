@@ -77,6 +77,12 @@ def persist(job: Job, *, fresh: bool = False, kept: Iterable[SavedDataset] = ())
     return Persist(record(job), job.incidents.take_changed(), fresh, tuple(kept))
 
 
+def persist_and_answer(job: Job) -> list[Effect]:
+    """Persists the job, and then sends the acknowledgements that have waited for that."""
+    answers, job.held_answers = job.held_answers, []
+    return [persist(job), *answers]
+
+
 def with_clock(change: Persist | DeleteJob, clock: HostClock) -> Persist | DeleteJob:
     """Returns ``change`` with ``clock`` recorded as the clock that its timestamps refer to."""
     return replace(change, record=replace(change.record, clock=clock)) if isinstance(change, Persist) else change

@@ -28,6 +28,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.counts import counted
+from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.common.last_lines import GOES_ON
@@ -219,6 +220,8 @@ class Job(Struct):
     roster_due: float = 0.0
     exited: dict[str, str] = field(default_factory=dict)
     """By incarnation: members whose exits were handled."""
+    held_answers: list[Send] = field(default_factory=list)
+    """The acknowledgements of ranks that have finished, until the job is stored with them."""
     stop_deadline: float = 0.0
     processes: dict[str, Process] = field(default_factory=dict)
     finished: set[str] = field(default_factory=set)
@@ -631,6 +634,11 @@ def job_health(job: Job) -> JobHealth:
         workers_running=sum(slot.member not in lost and slot.member not in job.finished for slot in job.slots),
         slots_missing=job.spec.max_ranks - len(job.slots),
     )
+
+
+def others_run(job: Job) -> bool:
+    """Whether at least two ranks run for certain. Unlike ``job_health``, this does not look at each rank."""
+    return len(job.slots) - len(job.finished) - len(job.failed) - len(job.discarded) > 1
 
 
 def success(job: Job) -> str:
