@@ -1,7 +1,8 @@
 """How Seamark's costs grow with the number of ranks.
 
-The part "daemons" runs the real rules of the coordinator and the lighthouse with simulated hosts. The part "ranks" runs
-real ranks on loopback, with one seamark run --auto-resume for each host, and counts what each rank receives.
+The part "daemons" runs the real rules of the coordinator and the lighthouse with simulated hosts, and the part
+"exchange" those of the ranks' collectives. The part "ranks" runs real ranks on loopback, with one
+seamark run --auto-resume for each host, and counts what each rank receives.
 
 \b
 Examples:
@@ -20,12 +21,12 @@ from typing import Any
 import click
 from rich.console import Group
 
-from harness import size_daemons, size_ranks
+from harness import size_daemons, size_exchange, size_ranks
 from harness.command import BenchmarkRun, json_option, names_option, work_dir_option, work_directory
 from harness.processes import SystemFailed
 from harness.simulated_hosts import RANKS_PER_HOST
 
-TABLES = {"daemons": size_daemons.table, "ranks": size_ranks.table}
+TABLES = {"daemons": size_daemons.table, "exchange": size_exchange.table, "ranks": size_ranks.table}
 """The parts, with the functions that show their results."""
 SIMULATED, QUICK_SIMULATED = (8, 64, 1_024, 16_384), (8, 64)
 REAL, QUICK_REAL = (8, 32, 64), (2,)
@@ -75,9 +76,10 @@ def main(
     found: dict[str, list[dict[str, Any]]] = {part: [] for part in parts}
     failures: list[str] = []
     with run.measuring(), work_directory(work_dir) as directory:
-        for size in simulated if "daemons" in parts else ():
-            found["daemons"] += size_daemons.measure(size)
-            run.note(f"{size:,} simulated ranks")
+        for part, measure in (("daemons", size_daemons.measure), ("exchange", size_exchange.measure)):
+            for size in simulated if part in parts else ():
+                found[part] += measure(size)
+                run.note(f"{part}: {size:,} simulated ranks")
         for size in ranks if "ranks" in parts else ():
             try:
                 found["ranks"].append(size_ranks.measure(directory, size, per_host, deadline))

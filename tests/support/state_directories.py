@@ -47,9 +47,12 @@ def cut_off(location, step):
 
 
 class Suite:
-    @pytest.fixture(autouse=True, params=["plain", "divided"])
+    @pytest.fixture(autouse=True, params=["plain", "divided", "as of many ranks"])
     def _format(self, request, monkeypatch):
-        if request.param == "divided":
+        if request.param == "as of many ranks":
+            monkeypatch.setattr("seamark._objects.archive.FEW_PARTS", 0)
+            monkeypatch.setattr("seamark._storage.disk.object_directory.FEW_PARTS", 0)
+        if request.param != "plain":
             monkeypatch.setattr("seamark._storage.memory.packing.LARGE_STATE", 0)
 
     def test_a_later_job_reads_the_newest_step(self, location):

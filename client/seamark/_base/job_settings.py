@@ -71,6 +71,11 @@ MAX_INTERVAL = _declare(
     "The limit of the automatic intervals of snapshots, copies and checkpoints, unless these would block training or "
     "load the storage too much. `none` is a day.",
     "train/snapshots.md#snapshot-interval")
+CALM_VOTE_EVERY = _declare(
+    "SEAMARK_VOTE_EVERY", BOUNDED, 60.0,
+    "The longest time between two exchanges of the ranks while nothing happens, in which they also look for NaN. It "
+    "counts as at least a second. `none` is a day.",
+    "train/snapshots.md#between-snapshots")
 PLAIN_CHECKPOINTS: JobSetting[bool | None] = _declare(
     "SEAMARK_PLAIN_CHECKPOINTS", Switch(), None,
     "Has one rank write each model shard of a checkpoint, as a file that `torch.load` reads. If off, all ranks divide "

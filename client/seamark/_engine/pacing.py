@@ -25,8 +25,6 @@ LEAST_CHARGE = 0.01
 of its resume needs more than one repeated step."""
 VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
 """The maximum seconds and steps between votes while something is under way, such as a write or a verdict."""
-CALM_VOTE_EVERY = 60.0
-"""The maximum seconds between votes otherwise. A rank that needs one sooner, as after SIGTERM, rings (``bell.py``)."""
 BACK_OFF = 4
 """The factor by which the distance between votes grows."""
 LONG_STEP = 2.0
@@ -241,17 +239,17 @@ class Pacing:
         snapshot = min([due, *(extra for extra in self._extra_steps(step) if extra > step)]) if is_needed else NEVER
         return StepPlan(min(snapshot, step + min(self._steps_in(VOTE_EVERY), MOST_STEPS_WITHOUT_VOTE)), snapshot)
 
-    def calm_vote(self, step: int, plan: StepPlan, until_save: float) -> int:
+    def calm_vote(self, step: int, plan: StepPlan, longest: float) -> int:
         """Returns the step of the next vote in place of ``plan.vote``, if the vote at ``step`` shows nothing under way.
 
-        ``until_save`` is the seconds until a checkpoint is due.
+        ``longest`` bounds the seconds until then. A rank that needs a vote sooner, as after SIGTERM, rings the bell.
         """
         # The first votes measure the cost. Two in one epoch show where it ends.
         is_measuring = self._votes_without_snapshot <= len(self._stretches)
         seeks_end = self._batches_left > 0 and self._follows_epoch and max(self._end_of_epoch, default=0) < step
         if not self._stretches or is_measuring or seeks_end:
             return plan.vote
-        seconds = min((BACK_OFF - 1) * self._since_snapshot, until_save, CALM_VOTE_EVERY)
+        seconds = min((BACK_OFF - 1) * self._since_snapshot, longest)
         return max(plan.vote, min(plan.snapshot, step + self._steps_in(seconds)))
 
     def _steps_in(self, seconds: float) -> int:

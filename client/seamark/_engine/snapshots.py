@@ -16,9 +16,10 @@ from typing import Protocol
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._base.job_settings import CALM_VOTE_EVERY
 from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuard
 from seamark._engine.bell import PATIENCE, Bell, Promise, Rounds
-from seamark._engine.pacing import CALM_VOTE_EVERY, NEVER, StepPlan
+from seamark._engine.pacing import NEVER, VOTE_EVERY, StepPlan
 from seamark._engine.step_clock import StepClock, Stopwatch
 from seamark._state.loop_state import LoopState
 from seamark._state.trained import stable_entries, trained_tensors
@@ -98,7 +99,7 @@ class Snapshots:
         self._position = position
         self._bell: Bell | None = None
         self._store: SharedStore | None = None
-        self._left_loops = 0
+        self._left_loops, self._longest = 0, max(CALM_VOTE_EVERY.read(), VOTE_EVERY)
         self.failed_step = self.last_step = self.voted_at = -1
         self.follower: weakref.ref[Follower] | None = None
         self.refusal = ""
@@ -198,7 +199,7 @@ class Snapshots:
             rounds = Rounds(name, self._rank, self._ranks, *self._store) if self._store else None
             # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
             with self._call.fence.atomic():
-                self._bell = Bell(rounds, self._position, math.inf if self._rank else 2 * CALM_VOTE_EVERY)
+                self._bell = Bell(rounds, self._position, math.inf if self._rank else 2 * self._longest)
                 self._close_bell = weakref.finalize(self, self._bell.close)
         return self._bell
 
@@ -304,7 +305,7 @@ class Snapshots:
         own = own._replace(asks=asks, watches=watches, microseconds=int(1e6 * self._pacing.own_cost))
         if self._rank:
             return own
-        calm_vote = self._pacing.calm_vote(step, plan, self.next_save_at - time.monotonic())
+        calm_vote = self._pacing.calm_vote(step, plan, min(self._longest, self.next_save_at - time.monotonic()))
         return own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot, calm_vote=calm_vote)
 
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:

@@ -4,6 +4,9 @@ A job takes ownership by creating ``owner-N`` with the next number, which only o
 manifests and writes their names to ``owner-N.JOB.json``. An earlier job's manifest is valid only if it is in that list,
 so a late upload publishes nothing. A job deletes only files that are superseded according to a listing in which it is
 still the owner.
+
+A listing grows with the number of ranks. So the writers of a checkpoint with many parts list nothing: they look up the
+owner by name, and leave the deletions to one call of `Archive.tidy`.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from seamark._objects.store import ObjectStore, StoreError
 
 OWNER = re.compile(r"owner-(\d{6})(?:\.(\w+)\.json)?")
 CHUNKS = "chunks"
+FEW_PARTS = 32
+"""The most parts of a checkpoint whose writers each list the store."""
 
 JOBS: dict[str, str] = {}
 """Maps each location to the label of the job on whose behalf this process writes there."""
@@ -38,6 +43,7 @@ class Archive:
 
     def __init__(self, store: ObjectStore) -> None:
         self.store, self._inherited = store, dict[str, set[str]]()
+        self._newest_owner = 0
 
     # --- the owner -----------------------------------------------------------------------------------------
 
@@ -46,7 +52,7 @@ class Archive:
         number = 1 + max(_owners(self.store.listing().objects), default=0)
         while True:
             with contextlib.suppress(FileExistsError):
-                self.store.put(f"owner-{number:06d}", JOBS[self.store.location].encode(errors="replace"), only_new=True)
+                self.store.put(f"owner-{number:06d}", self._own_label(), only_new=True)
                 break
             number += 1
         names = sorted(map(str, self.published()))
@@ -64,6 +70,24 @@ class Archive:
             job = self.store.get(f"owner-{number:06d}").decode(errors="replace")
             raise TakenOver(f"the newer job {job} has taken over {self.store.location}")
         return number
+
+    def _check_owner_for(self, parts: int) -> int:
+        """Like `check_owner`, for the writer of one of so many parts."""
+        if parts > FEW_PARTS:
+            # Owners have consecutive numbers, and are only deleted with the whole run.
+            while self._label_of(self._newest_owner + 1) is not None:
+                self._newest_owner += 1
+            if self._label_of(self._newest_owner) == self._own_label():
+                return self._newest_owner
+        return self.check_owner()
+
+    def _label_of(self, owner: int) -> bytes | None:
+        with contextlib.suppress(FileNotFoundError):
+            return self.store.get(f"owner-{owner:06d}")
+        return None
+
+    def _own_label(self) -> bytes:
+        return JOBS.get(self.store.location, "").encode(errors="replace")
 
     def _token(self) -> str:
         return xxhash.xxh3_64_hexdigest(ascii(JOBS.get(self.store.location)).encode())
@@ -95,19 +119,26 @@ class Archive:
     def new_upload(self, kind: str, step: int, attempt: str, part: str, parts: int) -> Upload:
         """Returns a unique name for a file that this job is about to upload."""
         unique = f"{time.time_ns() // 10**6:012x}{secrets.token_hex(2)}"
-        return Upload(kind, step, re.sub(r"\W", "_", attempt), part, parts, self.check_owner(), unique)
+        return Upload(kind, step, re.sub(r"\W", "_", attempt), part, parts, self._check_owner_for(parts), unique)
 
     def publish(
         self, upload: Upload, header: bytes, pieces: Iterable[Piece], kept: int, check: Callable[[], object] = bool
     ) -> None:
         """Uploads a file, and then its manifest unless ``check`` raises.
 
-        If this completes a checkpoint, superseded checkpoints are deleted.
+        If this completes a checkpoint of few parts, superseded checkpoints are deleted.
         """
         manifest = chunks.upload(self.store, f"{CHUNKS}/{upload}", header, pieces)
         check()
-        self.check_owner()
+        self._check_owner_for(upload.parts)
         self.store.put(f"{upload}.json", manifest)
+        if upload.parts > FEW_PARTS:
+            self._check_owner_for(upload.parts)
+        else:
+            self.tidy(upload, kept)
+
+    def tidy(self, upload: Upload, kept: int) -> None:
+        """Deletes the checkpoints that the one with ``upload`` supersedes, if that is complete."""
         self.check_owner(objects := self.store.listing().objects)
         # Such a cache deletes at once, while the newer save may still wait in it. The next save retries a failure.
         with contextlib.suppress(OSError):

@@ -147,7 +147,7 @@ class DiskStorage(Storage):
 
         Raises `MissingPart` if more is missing than an interrupted save can explain.
         """
-        self._directory.look_again()
+        self._directory.look_together()
         if self._rank == 0:
             # The job may be stopped before it saves anything, and then says what an earlier run has saved.
             report_found(self._directory.path, newest_step(self._directory))
@@ -174,7 +174,7 @@ class DiskStorage(Storage):
         """
         if self.has_gone_back:
             return None
-        (directory := self._directory).look_again()
+        (directory := self._directory).look_together()
         saved = directory.snapshot_steps().union(*map(directory.steps, directory.parts()))
         reader, given_up = StateReader(directory, list(self._shards)), 0
         for step in sorted(set().union(*gather(saved)), reverse=True):

@@ -51,7 +51,8 @@ def write_within_room(
 
 
 def rotate(directory: StateDirectory, step: int) -> None:
-    """Removes the checkpoints that the complete one of ``step`` supersedes, if the directory has any with shares."""
+    """Removes the checkpoints that the complete one of ``step`` supersedes, unless their writers do that."""
+    directory.drop_superseded()
     if directory.has_manifests or not (begun := directory.begun_steps()):
         return
     divided = directory.divided_steps()

@@ -13,10 +13,11 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
+import msgspec
 import torch
 
 from seamark._objects import chunks, saves
-from seamark._objects.archive import CHUNKS, JOBS, Archive, TakenOver
+from seamark._objects.archive import CHUNKS, FEW_PARTS, JOBS, Archive, TakenOver
 from seamark._objects.chunks import ChunkedFile, DamagedObject, Piece
 from seamark._objects.locations import OF_FILES, check_access, store_at
 from seamark._objects.saves import Upload
@@ -69,6 +70,8 @@ class ObjectDirectory(StateDirectory):
         self.path, self._archive, streaming = store.location, Archive(store), self.streaming
         self._listed: dict[Upload, float] | None = None
         self._shared: dict[Upload, ChunkedFile] = {}
+        self._untidy: Upload | None = None
+        """The latest file that this rank has published, if its checkpoint has too many parts to tidy up by itself."""
         store.is_cancelled = lambda: streaming.is_cancelled
 
     def lock(self, job: str, *, is_checked: bool, is_new: bool = False) -> None:
@@ -101,6 +104,14 @@ class ObjectDirectory(StateDirectory):
 
     def look_again(self) -> None:
         self._listed = None
+
+    def look_together(self) -> None:
+        def listing(_: str) -> bytes:
+            return msgspec.msgpack.encode(list(self._published().items()))
+
+        self.look_again()
+        if found := read_once(["listing"], listing).get("listing"):
+            self._listed = dict(msgspec.msgpack.decode(found, type=list[tuple[Upload, float]]))
 
     def parts(self) -> list[Shard]:
         return sorted({(), *(part for part, _ in self._complete())})
@@ -214,13 +225,20 @@ class ObjectDirectory(StateDirectory):
         step = name[0]
         check = functools.partial(guard.check, f"step {step} is not published in {self.path}") if guard else bool
         try:
-            self._archive.publish(self._archive.new_upload("step", *name), header, pieces, self.kept, check)
+            upload = self._archive.new_upload("step", *name)
+            self._archive.publish(upload, header, pieces, self.kept, check)
+            self._untidy = upload if upload.parts > FEW_PARTS else None
         except TakenOver as error:
             abort_job(f"{error}, so this job stops. To run both, give each its own checkpoint directory")
             raise
         finally:
             self.look_again()
         note_saved(step)
+
+    def drop_superseded(self) -> None:
+        upload, self._untidy = self._untidy, None
+        if upload:
+            self._archive.tidy(upload, self.kept)
 
     def drop_after(self, step: int) -> None:
         self._archive.check_owner()

@@ -137,6 +137,12 @@ class StateDirectory(abc.ABC):
     def look_again(self) -> None:
         """Invalidates the cached directory listing."""
 
+    def look_together(self) -> None:
+        """Like `look_again`, but collective, so that one rank of each host makes the next listing for all."""
+
+    def drop_superseded(self) -> None:
+        """Removes what this rank's latest write supersedes in a bucket, unless that write has done so."""
+
     def add(self, part: Shard) -> None:
         """Creates the subdirectory for ``part``. If that fails, the first write reports the error."""
 

@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from seamark._base.exceptions import RestartAbort
-from seamark._objects.archive import JOBS, Archive
+from seamark._objects.archive import FEW_PARTS, JOBS, Archive, TakenOver
 from seamark._objects.bucket import Bucket
 from seamark._objects.locations import check_access
 from seamark._objects.store import StoreError
+from seamark._storage.disk.object_directory import open_directory
 from support.buckets import KEY, SECRET, configured
 from support.state_directories import Suite, cut_off, new_job, state_at, steps
 
@@ -71,6 +72,25 @@ def test_a_job_that_is_overtaken_just_before_its_manifest_neither_publishes_nor_
     for step in (2, 3):
         assert "has taken over" in older.write(step, state_at(step))
     assert steps(bucket) == [1]
+
+
+def test_the_writers_of_many_parts_list_nothing_and_still_notice_a_newer_job(s3, bucket):
+    new_job(bucket)
+    new_job(bucket, 1, kept=1)
+    archive, parts, paths = Archive(open_directory(bucket).store), FEW_PARTS + 1, []
+    s3.fault = lambda _, path: paths.append(path)
+    uploads = [archive.new_upload("step", 2, "a", f"rank-{rank}-share", parts) for rank in range(parts)]
+    for upload in uploads:
+        archive.publish(upload, b"header", [b"data"], kept=1)
+    assert not [path for path in paths if "list-type" in path]
+    assert {each.step for each in archive.published()} == {1, 2}
+    archive.tidy(uploads[0], kept=1)
+    assert set(archive.published()) == set(uploads)
+    own = JOBS[bucket]
+    new_job(bucket)
+    JOBS[bucket] = own
+    with pytest.raises(TakenOver):
+        archive.publish(uploads[0]._replace(step=3), b"header", [b"data"], kept=1)
 
 
 def test_each_of_racing_jobs_gets_its_own_number(bucket):

@@ -7,16 +7,17 @@ import pytest
 from seamark._engine.pacing import REPORT_AFTER, Pacing, StepPlan, Stretch
 
 
-def simulate(steps, *, share="auto", cost=0.5, seconds=lambda step: 0.1, saves=(), epoch=0):
+def simulate(steps, *, share="auto", cost=0.5, seconds=lambda step: 0.1, saves=(), epoch=0, longest=60.0):
     """Returns the pacing, and the steps with a vote and with a snapshot. The hooks take 1 ms in each step."""
     pacing, plan, votes, snapshots = Pacing(share), StepPlan(), [], []
     for step in range(1, steps):
         pacing.add_event(step - 1, seconds(step - 1), has_saved=step - 1 in saves)
-        if step >= plan.vote:
+        if step >= plan.vote or (step - 1 in saves and pacing.has_extra):
             if since := votes and range(votes[-1], step):
                 stretch = Stretch(len(since), sum(map(seconds, since)), 0.001 * len(since))
                 pacing.add_stretch(step, stretch, epoch - 1 - step % epoch if epoch else None)
             plan = pacing.plan(step, has_snapshot=(has_snapshot := step >= plan.snapshot))
+            plan = plan._replace(vote=pacing.calm_vote(step, plan, longest))
             votes.append(step)
             if has_snapshot:
                 snapshots.append(step)
@@ -57,8 +58,15 @@ def test_an_explicit_share_sets_the_distance(share, gap):
 
 
 @pytest.mark.parametrize(("seconds", "most"), [(0.001, 100), (0.125, 8), (3.0, 1)])
-def test_the_ranks_vote_at_least_once_a_second(seconds, most):
-    assert max(distances(simulate(1000, seconds=lambda _: seconds)[1])) == most
+def test_the_ranks_vote_once_a_second_while_a_checkpoint_is_due(seconds, most):
+    assert max(distances(simulate(1000, seconds=lambda _: seconds, longest=0.0)[1])) == most
+
+
+@pytest.mark.parametrize(("seconds", "most"), [(0.125, 480), (1.0, 60), (100.0, 1)])
+def test_votes_back_off_to_one_a_minute(seconds, most):
+    _, votes, snapshots = simulate(20_000, share=0.001, seconds=lambda _: seconds)
+    assert max(distances(votes)) == most
+    assert len([step for step in votes if snapshots[-2] < step <= snapshots[-1]]) <= 14
 
 
 @pytest.mark.parametrize("first", [499, 500])

@@ -11,7 +11,16 @@ from seamark._base.free_memory import free_bytes
 from seamark._state.checksums import content_of, content_of_sums, row_sums
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
 from seamark._state.schema import Content
-from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of, transfers_for
+from seamark._storage.memory.sharing import (
+    Comparison,
+    RankHost,
+    TensorKey,
+    added,
+    balance,
+    receivers,
+    roles_of,
+    transfers_for,
+)
 from seamark.inprocess.exceptions import RestartAbort
 
 KEYS = [TensorKey("model", number, 1 << 20) for number in range(40)]
@@ -40,6 +49,27 @@ def test_the_vote_shows_whether_shared_tensors_are_still_equal(now, is_equal) ->
     found = roles([7, 7, 7, 1])
     total = sum(balance(rank, found[rank], dict.fromkeys(KEYS, 5) | {KEYS[3]: now[rank]}) for rank in range(4))
     assert (total % 2**64 == 0) == is_equal
+
+
+def shown_by_sums(checksums, shards):
+    comparisons = [Comparison(rank, own, shards, TWO_HOSTS) for rank, own in enumerate(checksums)]
+    sums = added([each.terms() for each in comparisons])
+    return [each.roles(sums) for each in comparisons]
+
+
+@pytest.mark.parametrize(
+    ("values", "shards"),
+    [([7, 7, 7, 7], [0, 0, 0, 0]), ([7, 7, 7, 7], [0, 1, 2, 3]), ([7, 8, 7, 8], [0, 1, 0, 1]), (range(4), range(4))],
+    ids=["DDP", "a buffer under FSDP", "HSDP", "FSDP"],
+)
+def test_sums_give_the_same_roles_as_all_checksums(values, shards) -> None:
+    assert shown_by_sums([dict.fromkeys(KEYS, value) for value in values], [*zip(shards)]) == roles(values)
+
+
+@pytest.mark.parametrize("values", [[7, 7, 7, 8], [8, 7, 7, 7], [7, 8, 7, 8], [7, 7, 7, None], [None, 7, 7, 7]])
+def test_sums_leave_out_a_tensor_that_differs_or_is_missing_within_a_shard(values) -> None:
+    checksums = [{KEYS[0]: 1} | ({KEYS[1]: value} if value else {}) for value in values]
+    assert [list(own) for own in shown_by_sums(checksums, [()] * 4)] == [KEYS[:1]] * 4
 
 
 def test_copies_go_to_the_next_host() -> None:
