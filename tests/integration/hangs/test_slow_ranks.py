@@ -29,6 +29,15 @@ def test_a_rank_that_is_half_as_slow_again_is_named_within_20_steps(tmp_path: Pa
         assert (found["rank"], found["node"], found["host_is_suspect"]) == (1, node, False)
 
 
+def test_a_rank_that_becomes_slow_after_the_first_burst_of_measurements_is_named(tmp_path: Path) -> None:
+    with suite(tmp_path / "s", agents=2) as made, uneven_job(made, tmp_path / "j", "tracked", "--nnodes", "2") as job:
+        job.wait_steps(80)
+        # Five windows and ten measurements take 25 of these steps. The job stands still before a calm step is timed.
+        node = job.slow_down(1, 3.0, steps=40)
+        found = wait_for("the rank", lambda: (found := job.slowness()).get("usually_computes") and found, 120.0)
+        assert (found["rank"], found["node"]) == (1, node)
+
+
 @pytest.mark.parametrize("kind", size(["wrapped"], ["wrapped", "tracked"]))
 def test_a_job_leaves_a_host_that_has_become_slow(tmp_path: Path, kind: str) -> None:
     options = ("--nnodes", "2", "--leave-slow-hosts", "8")

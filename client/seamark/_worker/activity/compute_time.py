@@ -3,17 +3,21 @@
 All ranks of a job need the same time for a step, because the fast ones wait for the slow one. So the waits are timed,
 with CUDA events if the rank uses a GPU. Nothing here waits for the GPU: events are read some steps later. The results
 go to the progress page, and the coordinator compares them (``seamarkd.coordinator.model.pace``).
+
+Steps are measured rarely, except in a burst at the start and after each change of the step time.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import re
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from statistics import median
 from typing import Any
 
 import torch
@@ -31,10 +35,21 @@ SHARE = 0.0015
 MARK_SECONDS = 15e-6
 """The cost in seconds of creating, recording and reading a CUDA event."""
 LEAST_INTERVAL = 0.5
-"""The minimum seconds between the starts of two measured steps.
+"""The minimum seconds between the starts of two measured steps in a burst.
 
 Measuring adds up to a millisecond to a step on a slow CPU. At this rate, the page can hold all measurements since the
 agent's last poll.
+"""
+CALM_INTERVAL = 30.0
+"""The minimum seconds between the starts of two measured steps outside of a burst."""
+BURST = 20
+"""The number of measured steps in a burst. The coordinator judges by the last ten, and compares with earlier ones."""
+WINDOW = 1.0
+"""The minimum seconds over which the time between updates is averaged. A window has whole steps."""
+CHANGE, CHANGED_WINDOWS = 1.1, 5
+"""A burst begins when this many windows in a row are slower than usual by this factor, or faster.
+
+An evaluation or a snapshot prolongs only one window.
 """
 MOST_MARKS = 4_000
 """The maximum number of timestamps per step. A step with more, such as one with an evaluation, is discarded."""
@@ -87,6 +102,37 @@ class TimedStep:
         return times[-1] - times[0], sum(times[1::2]) - sum(times[::2])
 
 
+class Bursts:
+    """Decides how often steps are measured.
+
+    A straggler slows down the steps of all ranks, so they all begin a burst without talking to each other. They also do
+    so when it recovers, because the coordinator would otherwise go on suspecting its host.
+    """
+
+    def __init__(self) -> None:
+        self._left = BURST
+        self._paces: deque[float] = deque(maxlen=CHANGED_WINDOWS)
+        self._usual = 0.0
+
+    def add_window(self, pace: float) -> None:
+        """Notes the mean seconds between the updates of a window, which may begin a burst."""
+        self._paces.append(pace)
+        # A change in the second half of a burst gets too few measurements, and so needs another burst.
+        if self._left > BURST // 2:
+            self._usual = median(self._paces)
+        elif not self._left and (min(self._paces) > CHANGE * self._usual or CHANGE * max(self._paces) < self._usual):
+            self._left = BURST
+
+    def add_measurement(self) -> None:
+        """Counts a measured step."""
+        self._left = max(self._left - 1, 0)
+
+    @property
+    def interval(self) -> float:
+        """The minimum seconds between the starts of the latest measured step and the next."""
+        return LEAST_INTERVAL if self._left else CALM_INTERVAL
+
+
 class ComputeTimer:
     """Times the steps of one process."""
 
@@ -95,26 +141,59 @@ class ComputeTimer:
         self.step: TimedStep | None = None
         """The present step, if it is measured."""
         self._unread: deque[TimedStep] = deque()
-        self._next_at = 0.0
-        self._stepped: set[int] = set()
-        """The ids of the optimizers that have stepped in the current training step. A GAN has two."""
+        self._bursts = Bursts()
+        self._began = -math.inf
+        """When the latest measured step began."""
+        self._pause = 0.0
+        """The seconds after `_began` in which another measurement would exceed `SHARE`."""
+        self._wake_at = 0.0
+        """Until this time, updates are only counted."""
+        self._window_began = 0.0
+        self._updates = 0
+        """The number of updates in the present window."""
+        self._first: int | None = None
+        """The id of the optimizer whose update is the boundary between two training steps."""
+        self._others: set[int] = set()
+        """The ids of the other optimizers that have stepped since the last boundary. A GAN has one."""
         self._places = [(0, 0), (-1, -1)]
         self._methods: list[_TimedMethod] = []
 
     def before_update(self, optimizer: Any, has_closure: bool = False) -> None:
         """Ends or starts a measurement at a step boundary. Call it at the start of every ``optimizer.step()``."""
-        if id(optimizer) in self._stepped:
-            self._stepped.clear()
-        if not self._stepped and (self.step or time.monotonic() >= self._next_at):
-            with suppress(Exception):  # A measurement never ends a training.
-                self._end_and_begin(optimizer)
-        self._stepped.add(id(optimizer))
+        self._updates += 1
+        if time.monotonic() < self._wake_at:
+            return
+        if self._first in (None, id(optimizer)) or id(optimizer) in self._others:
+            self._at_boundary(optimizer)
+        else:
+            self._others.add(id(optimizer))
 
     def forget(self) -> None:
-        """Drops the steps that a fault may have interrupted."""
+        """Drops the steps that a fault may have interrupted, and begins a burst, as the replaced ranks do."""
         self._close()
         self._unread.clear()
-        self._stepped.clear()
+        self._bursts = Bursts()
+        self._first = None
+        self._wake_at = 0.0
+
+    @property
+    def _next_at(self) -> float:
+        return self._began + max(self._bursts.interval, self._pause)
+
+    def _at_boundary(self, optimizer: Any) -> None:
+        now = time.monotonic()
+        if self._first is None or now >= self._window_began + WINDOW:
+            if self._first is not None:
+                self._bursts.add_window((now - self._window_began) / self._updates)
+            self._window_began, self._updates = now, 0
+        self._first = id(optimizer)
+        self._others.clear()
+        next_at = self._next_at
+        if self.step or self._unread or now >= next_at:
+            with suppress(Exception):  # A measurement never ends a training.
+                self._end_and_begin(optimizer)
+            next_at = self._next_at
+        self._wake_at = 0.0 if self.step else min(next_at, self._window_began + WINDOW)
 
     def _close(self) -> TimedStep | None:
         step, self.step = self.step, None
@@ -128,10 +207,11 @@ class ComputeTimer:
     def _end_and_begin(self, optimizer: Any) -> None:
         self._methods = self._methods or [_TimedMethod(self, *place) for place in _waiting_methods()]
         if step := self._close():
-            self._next_at = step.began + max(LEAST_INTERVAL, len(step.marks) * MARK_SECONDS / SHARE)
+            self._began, self._pause = step.began, len(step.marks) * MARK_SECONDS / SHARE
             step.mark()
             if not step.is_invalid and not step.waits:
                 self._unread.append(step)
+                self._bursts.add_measurement()
         # While a CUDA graph is captured, asking for an event is an error.
         if gpu.is_used() and torch.cuda.is_current_stream_capturing():
             return

@@ -20,7 +20,7 @@ RECENT = 10
 """Number of latest measured steps that represent a rank's current speed."""
 PAST, LEAST_PAST = 60, 5
 PAST_INTERVAL = 10.0
-"""Seconds between samples added to the baseline once it is full, so that it reaches back ten minutes."""
+"""Minimum seconds between samples added to a full baseline, so that it reaches back at least ten minutes."""
 LONGER, STILL_LONGER = 1.25, 1.15
 """Slowdown factors above which a slowdown is first reported, and above which it stays reported."""
 WORTH_TELLING = 0.1
