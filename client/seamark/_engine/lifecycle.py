@@ -22,7 +22,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from time import perf_counter
+from time import monotonic, perf_counter
 from typing import Any
 
 from seamark._base.environment import RESUME_FROM
@@ -262,19 +262,27 @@ class Lifecycle:
 
     def step_ended(self) -> None:
         """Reports that the step in progress is complete, if there is one."""
-        run, began = self.run, perf_counter()
+        run = self.run
         if not run.is_in_step:
             return
-        if self._is_idle:
-            run.is_in_step = False
-            run.step += 1
-            STEPS.ended += 1
-        else:
-            self._duties.check.after_step()
-            run.count_step(self._state)
+        if not self._is_idle:
+            self._end_step_with_duties()
+            return
+        run.is_in_step = False
+        run.step = step = run.step + 1
+        STEPS.ended += 1
+        finished = run.training.finished
+        finished[0] = step
+        finished[1] = monotonic()
+        run.call.finished(step)
+
+    @timed
+    def _end_step_with_duties(self) -> None:
+        run = self.run
+        self._duties.check.after_step()
+        run.count_step(self._state)
         run.training.note_finished(run.step)
         run.call.finished(run.step)
-        STEPS.hook_seconds += perf_counter() - began
 
     def step_left(self) -> None:
         """Reports that the script may have left a step with ``break``. It counts, but is not reported as finished."""

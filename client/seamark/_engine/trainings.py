@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -179,16 +180,23 @@ class OpenTraining:
                 )
         self._known, self._training = known, training
         self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
-        self.note_finished = self._finished.counter_writer() if self._finished else lambda steps: None
+        self.finished = self._finished.map_numbers() if self._finished else [0.0, 0.0]
+        """The fields of `Finished` in the host's memory. An idle step writes them in place of `note_finished`."""
+
+    def note_finished(self, steps: int) -> None:
         """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
+        now = time.monotonic()
+        self.finished[0], self.finished[1] = steps, now
+        if self._finished:
+            Finished(steps, now).write_header(self._finished)
 
     def noted_steps(self, *, of_host: bool = False) -> int:
         """Returns the number of completed steps that this rank last recorded in host memory.
 
         If it has no record, or ``of_host`` is set, returns the maximum over this host's ranks, or 0.
         """
-        own = self._finished.read_header() if self._finished and not of_host else b""
-        return Finished.decode(own).steps if own else max((note.steps for note in self._notes_of_host()), default=0)
+        own = Finished.read(self._finished) if self._finished and not of_host else Finished()
+        return own.steps if own.at else max((note.steps for note in self._notes_of_host()), default=0)
 
     @property
     def stepped_at(self) -> float | None:
@@ -196,7 +204,7 @@ class OpenTraining:
         return max(filter(None, (note.at for note in self._notes_of_host())), default=None)
 
     def _notes_of_host(self) -> list[Finished]:
-        return [*map(Finished.decode, self.memory.headers(FINISHED) if self.memory else ())]
+        return Finished.of_host(self.memory) if self.memory else []
 
     def begin(self) -> None:
         """Registers the run. Call it after a collective, which proves that rank 0 accepted the directory."""

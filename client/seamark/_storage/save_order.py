@@ -29,18 +29,33 @@ UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 
 
 class Finished(NamedTuple):
-    """The header in `FINISHED`: how many steps a rank has finished, and when by the host's monotonic clock.
+    """How many steps a rank has finished, and when by the host's monotonic clock.
 
-    ``Area.counter_writer`` writes it.
+    Each step writes the two mapped numbers of the rank's area `FINISHED`. A step with duties also writes the area's
+    header, which is all that release 0.6.0 writes and reads.
     """
 
     steps: int = 0
     at: float | None = None
 
     @classmethod
-    def decode(cls, header: bytes) -> Finished:
-        steps, _, at = header.partition(b" ")
-        return cls(int(steps or 0), float(at) if at else None)
+    def read(cls, area: Area) -> Finished:
+        """Returns the later one of an area's numbers and its header."""
+        steps, at = area.read_numbers()
+        header = area.read_header().split()
+        if header and float(header[1]) > at:
+            return cls(int(header[0]), float(header[1]))
+        return cls(int(steps), at or None)
+
+    @classmethod
+    def of_host(cls, memory: HostMemory) -> list[Finished]:
+        """Returns what each rank of this host has finished."""
+        return [cls.read(area) for area in memory.areas(FINISHED).values()]
+
+    def write_header(self, area: Area) -> None:
+        """Stores this as the header of ``area``, unless the memory is full."""
+        with contextlib.suppress(OSError):
+            area.write_header(b"%d %f" % (self.steps, self.at or 0.0))
 
 
 class SaveOrder(NamedTuple):
@@ -75,7 +90,7 @@ class SaveOrder(NamedTuple):
         directory, reported, job = os.fsdecode(orders[0]).split("\0")
         good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
         on_disk = max(map(int, memory.headers(ON_DISK)), default=0)
-        finished = [Finished(), *map(Finished.decode, memory.headers(FINISHED))]
+        finished = [Finished(), *Finished.of_host(memory)]
         steps, at = max(each.steps for each in finished), max(each.at or 0.0 for each in finished)
         dropped = frozenset(msgspec.msgpack.decode(header, type=Version) for header in memory.headers(DROPPED))
         return cls(directory, reported, job, good, on_disk, steps, at, dropped)

@@ -13,14 +13,12 @@ import contextlib
 import ctypes
 import errno
 import fcntl
-import itertools
 import mmap
 import os
 import secrets
 import struct
-import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from seamark._base.environment import MEMORY_FD
@@ -40,6 +38,7 @@ _HEADERS = (0, _DATA // 2)
 """The two offsets at which headers are written alternately, so that an interrupted write leaves the previous one."""
 _PREAMBLE = struct.Struct("=QQQ")
 """The prefix of a header: its sequence number, length and checksum."""
+_NUMBERS = struct.Struct("dd")
 _NAME_BYTES = 64
 _FREE_PAGES = 3
 """The mode of fallocate(2) that punches a hole and keeps the size."""
@@ -79,22 +78,21 @@ class Area(NamedTuple):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.pwrite(self.fd, _PREAMBLE.pack(count + 1, len(header), zlib.crc32(header)), older)
 
-    def counter_writer(self) -> Callable[[int], None]:
-        """Returns a fast function that sets the header to a number and the monotonic time, and ignores a full memory.
+    def map_numbers(self) -> memoryview[float]:
+        """Maps two floats at the start of the area's data, which can then be written without a system call.
 
-        Nothing else may write the header meanwhile.
+        If the memory is full, they are private to this process.
         """
-        (_, older), ((count, _, _), newer) = sorted(self._preambles())
-        fd, counts, places = self.fd, itertools.count(count + 1), itertools.cycle((older, newer))
+        try:
+            # Otherwise, a full memory would kill the process with SIGBUS at the first write.
+            os.posix_fallocate(self.fd, self.start + _DATA, _NUMBERS.size)
+            return memoryview(self.map(_NUMBERS.size)).cast("d")
+        except OSError:
+            return memoryview(bytearray(_NUMBERS.size)).cast("d")
 
-        def write(number: int) -> None:
-            data = b"%d %f" % (number, time.monotonic())
-            try:  # noqa: SIM105 - this runs in every step
-                os.pwrite(fd, _PREAMBLE.pack(next(counts), len(data), zlib.crc32(data)) + data, next(places))
-            except OSError:
-                pass
-
-        return write
+    def read_numbers(self) -> tuple[float, ...]:
+        """Returns the floats of `map_numbers`, or zeros if none were written."""
+        return _NUMBERS.unpack(os.pread(self.fd, _NUMBERS.size, self.start + _DATA).ljust(_NUMBERS.size, b"\0"))
 
     def append(self, data: bytes) -> None:
         """Appends to an area that is used as a log, whose header stores the log's size. Call it within `locked`."""
