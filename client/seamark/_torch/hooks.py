@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar, TypeVar
 
 import torch
+from torch.compiler import is_dynamo_compiling
 
 from seamark._base.patching import replaced
 
@@ -65,8 +66,8 @@ class BackwardHook:
 
         @functools.wraps(run)
         def run_backward(outputs: Any, *more: Any, **named: Any) -> Any:
-            for hook in () if torch.compiler.is_compiling() else cls._hooks:
-                if hook.is_enabled and backward_pass_id() < 0:
+            for hook in () if is_dynamo_compiling() else cls._hooks:
+                if hook.is_enabled and not torch.compiler.is_compiling() and backward_pass_id() < 0:
                     is_wanted = named.get("accumulate_grad") if hook._only_losses else not compiler_callback()
                     if is_wanted:
                         hook._function(outputs)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Any
 
-import torch
+from torch.compiler import is_compiling
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from seamark._torch.hooks import StepArguments, after_closure, call_own_pre_hooks, compiler_callback, never_compiled
@@ -79,11 +79,16 @@ class Updates:
 
     def _before_step(self, optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> StepArguments | None:
         # A counter in compiled code would have it compiled again for each step.
-        if torch.compiler.is_compiling() or compiler_callback():
+        if is_compiling() or compiler_callback():
             return self._outside_compiler(optimizer, arguments, named) if self._breaks_graphs else None
-        offset = STEPS.hook_seconds - perf_counter()
         self._latest[id(optimizer)] = self.count = self.count + 1
-        has_closure = any(map(callable, (*arguments[1:], *named.values())))
+        has_closure = any(map(callable, (*arguments[1:], *named.values()))) if named or len(arguments) > 1 else False
+        if not (STEPS.is_observed or self._before_writes):
+            # Far from a snapshot, the listeners only count. Timing that would cost half as much again.
+            for listener in self._listeners:
+                listener(optimizer, has_closure)
+            return None
+        offset = STEPS.hook_seconds - perf_counter()
         for listener in self._listeners:
             listener(optimizer, has_closure)
         changed = after_closure(self._before_write, optimizer, arguments, named) if self._before_writes else None
