@@ -2,5 +2,5 @@
 
 ``batches`` tracks any iterable, and ``positions`` holds the positions of all ranks. ``passes`` tracks the DataLoaders
 underlying an iterable, with their ``workers`` and ``counters``. ``process_loaders`` covers the loaders that are not
-part of a position.
+part of a position. ``wrappers`` finds the iterator inside of a progress bar.
 """

@@ -24,6 +24,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
 from seamark._state.loaders.passes import Passes
 from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.loaders.wrappers import unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
     get_random_numbers,
@@ -40,7 +41,7 @@ Batch = TypeVar("Batch")
 
 COMPARED = 4
 """The minimum number of batches replayed for verification between a loader's saved state and the target position."""
-_WITHOUT_DRAWS = {type(None), itertools.repeat, *(type(iter(plain)) for plain in (range(0), [0], ()))}
+_WITHOUT_DRAWS = {type(None), itertools.repeat, itertools.count, *(type(iter(plain)) for plain in (range(0), [0], ()))}
 
 
 class Batches(Generic[Batch]):
@@ -71,7 +72,11 @@ class Batches(Generic[Batch]):
         self._seed = seed
         self._rank = rank
         self._generator = _generator_of(loader)
-        self._position = Position()
+        self._noted = Position()
+        """The position, without the batches that `_taken` has counted since."""
+        self._taken = 0
+        self._fetch_alone: Callable[[], Batch] | None = None
+        """Returns the next batch, if a batch far from a snapshot needs nothing but to be counted."""
         self._batches: Iterator[Batch] | None = None
         self._passes = self._new_passes()
         self._seconds = 0.0
@@ -82,6 +87,8 @@ class Batches(Generic[Batch]):
         """The number and the digest of the latest batch that was fetched for a traced step."""
         self._is_plain = False
         """Whether the loader skips to its position, so that only the RNG states of its last batches matter."""
+        self._wraps_builtin = False
+        """Whether the iterator only passes on the items of one that can't draw random numbers, as of a range."""
         self._needs_later_state = False
         self._keeps_batches = False
         """Whether the iterable caches and repeats earlier batches, which must then be reloaded identically."""
@@ -112,6 +119,15 @@ class Batches(Generic[Batch]):
                 )
         if before:
             put_back_random_numbers(before)
+
+    @property
+    def _position(self) -> Position:
+        noted, taken = self._noted, self._taken
+        return noted if taken == noted.taken else noted._replace(taken=taken, total=noted.total + taken - noted.taken)
+
+    @_position.setter
+    def _position(self, position: Position) -> None:
+        self._noted, self._taken, self._fetch_alone = position, position.taken, None
 
     @property
     def epoch(self) -> int:
@@ -311,34 +327,49 @@ class Batches(Generic[Batch]):
     # --- the batches ---------------------------------------------------------------------------------------
 
     def _next_in_epoch(self) -> Batch:
+        fetch, ended = self._fetch_alone, STEPS.ended
+        if fetch is None or STEPS.is_observed or STEPS.is_traced or ended > self._step + 1:
+            return self._next_with_records()
+        self._step = ended
+        batch = fetch()
+        self._taken += 1
+        return batch
+
+    def _next_with_records(self) -> Batch:
         entered, batches = time.perf_counter(), self._batches
+        self._fetch_alone = None
         if self._step != STEPS.ended:
             self._step, self._serves_each_step = STEPS.ended, self._step == STEPS.ended - 1
         # The last batch of a loader that only some steps use may be long before the next snapshot.
-        is_observed = STEPS.is_observed or not self._serves_each_step or not self._position.taken
+        is_observed = STEPS.is_observed or not self._serves_each_step or not self._taken
         # The RNG state at the start of an epoch is always kept. Later, a loader may draw at any batch.
-        may_draw = self._seed is None and type(batches) not in _WITHOUT_DRAWS and (is_observed or not self._is_plain)
+        is_builtin = self._wraps_builtin or type(batches) in _WITHOUT_DRAWS
+        may_draw = self._seed is None and not is_builtin and (is_observed or not self._is_plain)
         generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
         if batches is None:
             batch = self._passes.take(self._begin_epoch)
+        elif self._seed is None:
+            batch = self._passes.take_next(batches)
         else:
-            fetch: Callable[..., Batch] = next if self._seed is None else self._take
-            batch = self._passes.take(fetch, batches)
+            batch = self._passes.take(self._take, batches)
         loading = time.perf_counter() - began
         self._seconds += loading
-        self._position = self._position._replace(taken=self._position.taken + 1, total=self._position.total + 1)
+        self._taken += 1
         drawn = drawn_from(generators) if generators else {}
-        if drawn or is_observed or (len(self._position.digests) > 1 and not self._is_plain):
+        if drawn or is_observed or (len(self._noted.digests) > 1 and not self._is_plain):
             self._record(batch, drawn, is_observed=is_observed)
+        elif batches is not None and self._seed is None and not may_draw:
+            is_bare = type(batches) in _WITHOUT_DRAWS and not any(self._passes)
+            self._fetch_alone = batches.__next__ if is_bare else functools.partial(self._passes.take_next, batches)
         if STEPS.is_traced:
-            self._traced = self._position.taken, digest_of_batch(batch, reads_gpus=False)
+            self._traced = self._taken, digest_of_batch(batch, reads_gpus=False)
         STEPS.hook_seconds += time.perf_counter() - entered - loading
         return batch
 
     def _record(self, batch: Batch, drawn: dict[str, Any], *, is_observed: bool) -> None:
         """Keeps the RNG states that loading the last batch has ``drawn`` from, and that batch's digest if observed."""
-        before = self._position
-        taken, draws, oldest = before.taken, before.draws, before.taken - 2 * COMPARED
+        before, taken = self._noted, self._taken
+        draws, oldest = before.draws, taken - 2 * COMPARED
         if drawn:
             # A wrapper or a sampler may have drawn for a batch several steps before it is used.
             ahead = max(self._passes.loaded_ahead, COMPARED - 2)
@@ -354,12 +385,13 @@ class Batches(Generic[Batch]):
             digests = {count: digest for count, digest in digests.items() if count == 1 or count > oldest}
         if is_observed:
             digests[taken] = digest_of_batch(batch)
-        self._position = before._replace(digests=digests, draws=draws)
+        self._noted = before._replace(digests=digests, draws=draws)
         if self._serves_each_step and STEPS.is_observed and taken > 1 and taken - 1 not in before.digests:
             # Otherwise a restart would load all batches since the snapshot before.
             self._keep_state()
         if taken == 1 and self._seed is None:
-            self._is_plain = self._passes.is_plain(self._batches)
+            inner = unwrapped(self._batches)
+            self._is_plain, self._wraps_builtin = self._passes.is_plain(inner), type(inner) in _WITHOUT_DRAWS
 
     def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
@@ -389,7 +421,8 @@ class Batches(Generic[Batch]):
         elif self._generator is not None:
             # Not mixed with the rank: some samplers need the same order on all ranks.
             self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
-        self._batches, self._is_plain = iter(self._loader), False
+        self._batches = iter(self._loader)
+        self._is_plain = self._wraps_builtin = False
         if not self._position.taken and _has_state(self._loader) and not self._position.states:
             # Without this entry, a later state would count as the first one, and not be compared.
             self._position = self._position._replace(states={0: None})
@@ -447,7 +480,7 @@ class Epoch(Batches[Batch]):
         self._position = Position(epoch=getattr(loader, "iteration", number), is_last_unused=True)
         self._last: list[Batch] = []
 
-    taken = property(operator.attrgetter("_position.taken"), doc="The number of batches fetched so far in this epoch.")
+    taken = property(operator.attrgetter("_taken"), doc="The number of batches fetched so far in this epoch.")
 
     @functools.cached_property
     def length(self) -> int:
@@ -458,7 +491,8 @@ class Epoch(Batches[Batch]):
         # A progress bar has what it counts as an attribute.
         items: Any = attributes_of(self._inner).get("iterable", self._inner)
         if type(items) in (range, list, tuple):
-            return len(items)
+            with suppress(OverflowError):  # a range may stand for an endless loop
+                return len(items)
         return min((found.length() for found in self._passes), default=0)
 
     @property
@@ -482,7 +516,7 @@ class Epoch(Batches[Batch]):
 
     def close(self) -> None:
         """Releases the iterator when the loop exits. Its persistent workers are then tracked per process."""
-        self._batches, self._passes = None, Passes()
+        self._batches, self._passes, self._fetch_alone = None, Passes(), None
 
     def go_before_last(
         self, position: Position, on_all_ranks: Callable[[bool], bool], later_state: Callable[[], object] | None = None

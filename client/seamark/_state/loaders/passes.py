@@ -44,14 +44,19 @@ REMEMBERED = 8
 Saved = tuple[int, dict[int, dict[str, Any]]]
 """The number of passes started, and the states of the passes still in use, keyed by pass number."""
 
-_thread = threading.local()
+
+class _Fetching(threading.local):
+    passes: Passes | None = None
+
+
+_thread = _Fetching()
 # A worker is forked while a batch is taken.
 os.register_at_fork(after_in_child=lambda: vars(_thread).clear())
 
 
 def taking_passes() -> Passes | None:
     """Returns the `Passes` of the iterable from which this thread is fetching a batch, if any."""
-    return getattr(_thread, "passes", None)
+    return _thread.passes
 
 
 def kind_of_loader(loader: Any) -> str:
@@ -219,10 +224,13 @@ class Pass:
         if count := self.handed - before:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
             self._first_take = self._first_take or self.handed - self._offset
-            self._ahead = min(max(self._first_take - count, 0), REMEMBERED)
+            ahead = self._first_take - count
+            self._ahead = min(ahead, REMEMBERED) if ahead > 0 else 0
+            first_real = before - self._ahead
             if self._orders or self._later:
-                self._forget_until(before - self._ahead)
-            self.first_real = max(self.first_real, before - self._ahead)
+                self._forget_until(first_real)
+            elif first_real > self.first_real:
+                self.first_real = first_real
 
     def is_used_up(self) -> bool:
         """Whether a wrapper has yielded all batches that it prefetched. Call it once per fetch after the pass ends."""
@@ -276,14 +284,15 @@ class Passes:
 
     Attributes:
         has_skipped: whether fast-forwarding skipped a batch.
-        loaded_ahead: after `take`, the most batches that a pass would have to load again, including prefetched ones.
         are_kept: whether a wrapper has cached the placeholder batches.
         is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
     """
 
     def __init__(self, *, is_in_snapshots: bool = True) -> None:
-        self._count, self.loaded_ahead, self.is_in_snapshots = 0, 0, is_in_snapshots
+        self._count, self.is_in_snapshots = 0, is_in_snapshots
         self._open: dict[int, tuple[Pass, weakref.ref[Any]]] = {}
+        self._only: Pass | None = None
+        """The open pass, if there is exactly one."""
         self._saved: Saved = 0, {}
         self._skips = self.has_skipped = self.are_kept = False
         self._stand_ins: dict[str, Any] = {}
@@ -297,25 +306,51 @@ class Passes:
         """Whether all open passes can be fast-forwarded without loading the earlier batches."""
         return bool(self._open) and all(found.can_skip for found in self)
 
+    @property
+    def loaded_ahead(self) -> int:
+        """After `take`, the most batches that a pass would have to load again, including prefetched ones."""
+        most = 0
+        for found, _ in self._open.values():
+            most = max(most, found._issued - found.first_real)
+        return most
+
     def take(self, fetch: Callable[..., T], *arguments: Any) -> T:
         """Calls ``fetch`` for one batch of the iterable, and tracks the DataLoader passes that run inside it."""
         before = {}
-        for number, (found, _) in self._open.items():
-            before[number] = found.handed
-        outer, _thread.passes = getattr(_thread, "passes", None), self
+        for found, _ in self._open.values():
+            before[found] = found.handed
+        outer, _thread.passes = _thread.passes, self
         try:
             batch = fetch(*arguments)
         finally:
             _thread.passes = outer
-        self.loaded_ahead = 0
+        if self._open:
+            self._after_take(before)
+        return batch
+
+    def take_next(self, batches: Iterator[T]) -> T:
+        """Does the same as ``take(next, batches)``, with less work if there is one pass."""
+        if (only := self._only) is None:
+            batch: T = self.take(next, batches)
+            return batch
+        before = only.handed
+        outer, _thread.passes = _thread.passes, self
+        try:
+            batch = next(batches)
+        finally:
+            _thread.passes = outer
+        if only is self._only and only.handed != before:
+            only.after_take(before)
+        else:
+            self._after_take({only: before})
+        return batch
+
+    def _after_take(self, before: Mapping[Pass, int]) -> None:
         for number, (found, _) in list(self._open.items()):
-            if found.handed == before.get(number):
+            if found.handed == before.get(found):
                 self._drop_if_used_up(number)
             else:
-                found.after_take(before.get(number, 0))
-            if number in self._open:
-                self.loaded_ahead = max(self.loaded_ahead, found._issued - found.first_real)
-        return batch
+                found.after_take(before.get(found, 0))
 
     @contextlib.contextmanager
     def taking(self) -> Iterator[None]:
@@ -334,14 +369,17 @@ class Passes:
         found, iterator = self._open[number]
         if (found.has_ended or data_loader.watcher_of(iterator()) is not found) and found.is_used_up():
             del self._open[number]
+            self._note_only()
+
+    def _note_only(self) -> None:
+        self._only = next(iter(self)) if len(self._open) == 1 else None
 
     def are_received(self) -> bool:
         """Whether the batches come from another rank, while this rank's passes have yielded none."""
         return bool(self._open) and not any(found.handed for found in self)
 
-    def is_plain(self, batches: object) -> bool:
-        """Whether ``batches`` is a pass with one of torch's samplers, directly or through ``enumerate``."""
-        iterator = batches.__reduce__()[1][0] if type(batches) is enumerate else batches
+    def is_plain(self, iterator: object) -> bool:
+        """Whether ``iterator`` is a pass with one of torch's samplers."""
         return any(own() is iterator and found.length() for found, own in self._open.values())
 
     def take_on(self, found: Pass, iterator: Any) -> None:
@@ -358,6 +396,7 @@ class Passes:
         """Registers a pass and its iterator under the next pass number. Call it after `prepare`."""
         self._open[self._count] = found, weakref.ref(iterator)
         self._count += 1
+        self._note_only()
 
     def packed(self) -> Saved | None:
         """Returns the open passes as plain data, or None if the iterable has not used a DataLoader."""

@@ -1,0 +1,37 @@
+"""Looks through the wrappers of an iterator that neither load ahead nor draw random numbers."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from types import GeneratorType
+from typing import Any
+
+
+class PassingOn:
+    """The base of an adapter's iterator that may only pass on the batches of another one."""
+
+    def inner_iterator(self) -> object | None:
+        """Returns that iterator, or None if this one may load ahead or draw random numbers."""
+        raise NotImplementedError
+
+
+def unwrapped(iterator: Any) -> object:
+    """Returns the iterator inside of ``enumerate``, tqdm and `PassingOn`. Call it after the first item."""
+    if issubclass(type(iterator), PassingOn) and (passed := iterator.inner_iterator()) is not None:
+        return unwrapped(passed)
+    if type(iterator) is enumerate:
+        return unwrapped(iterator.__reduce__()[1][0])
+    if _is_progress_bar(iterator):
+        # No variable of the generator names the iterator of its ``for`` statement. An item may be an iterator too.
+        inner = {id(each): each for each in gc.get_referents(iterator) if issubclass(type(each), Iterator)}
+        if len(inner) == 1:
+            return unwrapped(inner.popitem()[1])
+    return iterator
+
+
+def _is_progress_bar(iterator: object) -> bool:
+    bar = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
+    code = getattr(getattr(bar, "__iter__", None), "__code__", None)
+    return type(iterator) is GeneratorType and iterator.gi_code is code
