@@ -19,12 +19,14 @@ import torch
 from seamark._auto.trainers.lightning.loop import (
     combined_loader_of,
     fetcher_of,
+    iterator_inside,
     loops_with_loaders,
     make_loaders,
     package_of,
     sampler_inside,
 )
 from seamark._base.patching import replaced, wrapped
+from seamark._state.loaders.wrappers import PassingOn
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
 from seamark._torch.data_loader import persistent_iterator
 
@@ -138,7 +140,7 @@ def _set_epochs(samplers: list[Any], epochs: list[int]) -> None:
             sampler.set_epoch(epoch)
 
 
-class EpochLoader:
+class EpochLoader(PassingOn):
     """Presents Lightning's data fetcher as a single data loader.
 
     Attributes:
@@ -168,6 +170,11 @@ class EpochLoader:
 
     def __next__(self) -> Any:
         return next(self._fetcher)[0]
+
+    def inner_iterator(self) -> object | None:
+        """See `PassingOn`. Without a length, the fetcher loads one batch ahead."""
+        is_direct = self.stands_for is not None and self._fetcher.length is not None
+        return iterator_inside(self._fetcher) if is_direct else None
 
 
 # --- with seeds --------------------------------------------------------------------------------------------

@@ -287,6 +287,12 @@ def loops_with_loaders(trainer: Any) -> dict[str, Any]:
     return {"training": trainer.fit_loop, "validation": trainer.fit_loop.epoch_loop.val_loop}
 
 
+def iterator_inside(fetcher: Any) -> object | None:
+    """Returns the iterator of a fetcher's first loader, or None if this version of Lightning keeps it elsewhere."""
+    iterators = getattr(getattr(fetcher.combined_loader, "_iterator", None), "iterators", ())
+    return iterators[0] if iterators else None
+
+
 def combined_loader_of(loop: Any) -> Any:
     """Returns the ``CombinedLoader`` of a training or validation loop, or None before its data is set up."""
     return loop._combined_loader

@@ -32,7 +32,9 @@ import seamark
 from seamark._auto.install.process import FRAMEWORKS
 from seamark._auto.trainers import adapter as trainer_adapter
 from seamark._auto.trainers.lightning import loop as lightning_loop
+from seamark._engine import pacing
 from seamark._engine.bad_steps.verdicts import BadStep
+from seamark._state.loaders import batches
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.stops import preemption
 from seamark.integrations.lightning import AutoResume, fit
@@ -422,17 +424,30 @@ def test_several_fits_are_kept_apart():
     assert compare(script, ("on_train_batch_end", 3), ("on_train_batch_end", 6), ("on_train_batch_end", 10)) == 3
 
 
-def test_after_sigterm_a_new_job_continues_at_that_step(monkeypatch, caplog):
-    def new_job():
-        monkeypatch.delenv(seamark._base.environment.MEMORY_FD, raising=False)
-        preemption._sigterm_received = False
-        preemption._remove_handler()
-        new_process()
+def new_job(monkeypatch):
+    monkeypatch.delenv(seamark._base.environment.MEMORY_FD, raising=False)
+    preemption._sigterm_received = False
+    preemption._remove_handler()
+    new_process()
 
+
+def test_after_sigterm_a_new_job_continues_at_that_step(monkeypatch, caplog):
     faults = ("on_train_batch_start", 1, "SIGTERM"), ("on_train_batch_start", 6, "SIGTERM")
     script = script_with(builtin.ModelCheckpoint("kept", save_last=True), fit_options={"ckpt_path": "last"})
-    assert compare(script, *faults, again=new_job) == 0
+    assert compare(script, *faults, again=lambda: new_job(monkeypatch)) == 0
     assert "to start again, remove" in caplog.text
+
+
+def test_sigterm_after_batches_that_were_only_counted_gives_the_same_result(monkeypatch, caplog):
+    # The setting is read from the real environment, which the fixture has replaced in os.environ.
+    monkeypatch.setitem(os.environb, b"SEAMARK_MAX_OVERHEAD", b"0.001")
+    monkeypatch.setattr(pacing, "CREDIT", 0.0)
+    reads, read = [], batches.get_random_numbers
+    monkeypatch.setattr(batches, "get_random_numbers", lambda: reads.append(None) or read())
+    script = script_with(data=lambda: [DataLoader(Noisy(600), 2, shuffle=True)], max_epochs=1, limit_val_batches=0)
+    assert compare(script, ("on_train_batch_end", 150, "SIGTERM"), again=lambda: new_job(monkeypatch)) == 0
+    assert len(reads) < 200
+    assert "other batches" not in caplog.text
 
 
 def test_the_saved_configuration_of_the_command_line_is_no_obstacle():
