@@ -78,8 +78,9 @@ class Tracker:
         watch_loaders()
         self._run = run
         self._discovery, self._optimizers, self._backward_hook = Discovery(cold, sites), optimizers, backward_hook
-        self._script = script
-        """The process and the thread that run the script."""
+        self._thread = script[1] if script and script[0] == os.getpid() else None
+        """The thread that runs the script; None in a forked child. Asking for the process would be a system call."""
+        os.register_at_fork(after_in_child=self._note_fork)
         self.iterators = ScriptIterators()
         self.levels: list[Level] = []
         """The running loops that train, or may still turn out to train, outermost first."""
@@ -89,6 +90,11 @@ class Tracker:
         """The running training loop, from its first update or from the start of its resume."""
         self._lifecycle: Lifecycle | None = None
         """The lifecycle of `_cursor`, once all ranks are known to train in that loop."""
+        self._calm: Level | None = None
+        """The innermost loop, while its iterations are plain steps for which `_before_iteration` has no other work.
+
+        It is reset whenever a loop begins or ends, and when an update is examined.
+        """
         self._meeting: Meeting | None = None
         self._last_run: TrainingRun | None = None
         self._executions = Counter[str]()
@@ -104,13 +110,16 @@ class Tracker:
         """The loops that were running when the ``BackwardWatch`` last checked the weights."""
         self._trained_packages: set[str] = set()
 
+    def _note_fork(self) -> None:
+        self._thread = None
+
     # --- the start of a loop -------------------------------------------------------------------------------
 
     def enter(self, site: Site, frame: FrameType) -> bool:
         """Returns whether the loop that ``frame`` is about to begin may train. If so, call `resume` next."""
         if gpu.is_capturing():
             return False
-        self._backward_hook.is_enabled = True
+        self._calm, self._backward_hook.is_enabled = None, True
         level = self._inner_level(site) if self._cursor else self._outer_level(site, frame)
         if level is None:
             self._discovery.note_no_update(site.name)
@@ -247,19 +256,27 @@ class Tracker:
                 # With the later weights, the script may not leave the loop where it did the first time.
                 next(level.items, None)
                 return
+            items = level.items
             while True:
-                if not level.trains and level.items.taken and not level.items.has_data_loader:
+                if not level.trains and items.taken and not items.has_data_loader:
                     is_over = yield from self._count_iterations(level, following)
                     if is_over:
                         return
-                item.append(next(level.items, _END))
+                item.append(next(items, _END))
                 if item[0] is _END:
                     break
-                if level.items.taken == 1:
-                    level.note_first_item(item[0])
-                elif level.items.taken in unseen_updates.TURNS:
-                    self._look_for_unseen_updates(level)
-                self._before_iteration(level)
+                if self._calm is level and self._has_updated and (lifecycle := self._lifecycle):
+                    self._has_updated = False
+                    lifecycle.step_ended()
+                    lifecycle.step_begins()
+                    if STEPS.is_observed or items.taken == items.length:
+                        self._keep_variables(level, lifecycle)
+                else:
+                    if items.taken == 1:
+                        level.note_first_item(item[0])
+                    elif items.taken in unseen_updates.TURNS:
+                        self._look_for_unseen_updates(level)
+                    self._before_iteration(level)
                 yield item.pop()
             level.is_exhausted = True
             self._after_last_iteration(level)
@@ -314,11 +331,22 @@ class Tracker:
             lifecycle.step_begins()
         elif level.items.taken > 1 and not level.has_inner:
             cursor.state.gradients.keep_all()
-        if self._cursor and level is not cursor.outermost and not level.has_inner:
+        self._keep_variables(level, lifecycle)
+
+    def _keep_variables(self, level: Level, lifecycle: Lifecycle) -> None:
+        """Keeps the variables with which an inner loop may have to repeat this iteration, and updates `_calm`."""
+        self._calm = None
+        if not (cursor := self._cursor) or level.has_inner:
+            return
+        if level is not cursor.outermost:
             has_snapshot = STEPS.is_observed and lifecycle.run.has_snapshot
             level.has_older_variables = not has_snapshot and level.items.taken != level.items.length
             if not level.has_older_variables:
                 level.variables = cursor.small_variables(looks=not has_snapshot)
+                return
+        has_work = level.executions or level.ended or level.to_warm & self._discovery.cold or cursor.state.is_cut_short
+        if level is self.levels[-1] and not has_work:
+            self._calm = level
 
     def _after_last_iteration(self, level: Level) -> None:
         if level.saved:
@@ -340,6 +368,7 @@ class Tracker:
     def _leave(self, level: Level) -> None:
         if level not in self.levels:
             return
+        self._calm = None
         # An exception that is being handled may hold the inner loops for longer.
         del self.levels[self.levels.index(level) :]
         cursor, name = self._cursor, level.site.name
@@ -376,10 +405,10 @@ class Tracker:
 
     def on_optimizer_step(self, optimizer: Any, has_closure: bool) -> None:
         """Listens to the optimizer hook. In a step far from a snapshot, it only notes that there was an update."""
-        if self._script != (os.getpid(), threading.get_ident()):
+        if threading.get_ident() != self._thread:
             return
         levels = self.levels
-        is_plain = not STEPS.is_observed and levels and levels[-1].trains and not levels[-1].has_inner
+        is_plain = not STEPS.is_observed and (self._calm or (levels and levels[-1].trains and not levels[-1].has_inner))
         if is_plain and not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):
             self._has_updated, self._has_voted = True, False
             return
@@ -446,6 +475,7 @@ class Tracker:
             self._tell_that_no_loop_is_found()
 
     def _note_update(self, optimizer: Any, levels: list[Level]) -> None:
+        self._calm = None
         if self._cursor is None:
             self._begin_training(optimizer, levels)
         if (cursor := self._cursor) is None:
@@ -572,7 +602,7 @@ class Tracker:
         """Ends the running training loop, however it exits. This waits only briefly for other ranks."""
         cursor, lifecycle, meeting = self._cursor, self._lifecycle, self._meeting
         assert cursor is not None
-        self._cursor = self._lifecycle = self._meeting = None
+        self._cursor = self._lifecycle = self._meeting = self._calm = None
         with contained():
             if meeting and not lifecycle:
                 meeting.cancel()

@@ -8,7 +8,7 @@ from support.counted_steps import counted_steps
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("loop", "limit"), [("own", 20), ("trainer", 30), ("lightning", 30)])
+@pytest.mark.parametrize(("loop", "limit"), [("own", 18), ("trainer", 28), ("lightning", 22)])
 def test_an_idle_step_stays_within_its_calls(tmp_path, loop, limit):
     steps = counted_steps(tmp_path, loop, "cpu", ranks=2, parameters=5)
     assert any(step.get("digests") for step in steps), "the loop was not protected"
