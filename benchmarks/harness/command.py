@@ -115,6 +115,11 @@ class BenchmarkRun:
         finally:
             end_descendants()
 
+    def keep(self, records: Mapping[str, object]) -> None:
+        """Writes the result file with what was measured so far, in case the benchmark is killed."""
+        if self._json_path is not None:
+            results.write(self._json_path, {**self.facts, **results.closing(complete=False), **records})
+
     def finish(self, table: RenderableType, records: Mapping[str, object], *, failed: bool = False) -> NoReturn:
         """Shows the table, writes the result file, and exits: 130 after an interrupt, 1 if something failed."""
         self.console.print(table)
