@@ -67,7 +67,7 @@ def estimated(size: int, step: float, speeds: Speeds) -> tuple[Costs, Costs]:
 @click.option("--write", default=Speeds().write, help="Seconds in which the disk takes a host's state.")
 @click.option("--python", default=Speeds().python, help="Seconds that the thread of a save takes from either loop.")
 def main(network: float, **assumed: float) -> None:
-    """Estimates the time lost with Seamark and with dcp.async_save. The restart is left out for both."""
+    """Estimates the time lost with Seamark and with dcp.async_save. A run has 30 days, without its restarts."""
     speeds, tensors = Speeds(**assumed), state_of_a_rank()
     size = sum(tensor.nbytes for tensor in tensors)
     launches = LAUNCHES_OF_A_PIECE * len(list(pieces(tensors, gpu_piece_bytes(size))))
@@ -84,7 +84,7 @@ def main(network: float, **assumed: float) -> None:
     ours, peer = estimated(size, 1.0, speeds)
     headings = ["a kill every", "Seamark", "its interval of snapshots", "dcp.async_save"]
     rows = [
-        [name, percent(ours.lost(time)), span(ours.intervals(time)[0]), percent(peer.lost(time))]
+        [name, percent(ours.lost(time)), span(ours.schedule(time).between_copies), percent(peer.lost(time))]
         for name, time in {"week": 7 * DAY, "day": DAY, "hour": HOUR}.items()
     ]
     click.echo(markdown_table(headings, rows))

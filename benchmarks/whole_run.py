@@ -5,46 +5,53 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import math
 import os
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata, util
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import click
+import psutil
 
 from harness import command as options
-from harness.lost_time import TIMEOUT_AS_RUN, Costs, Plan, Step, costs, cpu_per_step
-from harness.lost_time_report import NAMES, Systems, chart, markdown_table, paragraphs, with_error
+from harness import floor
+from harness.lost_time import STALLS, TIMEOUT_AS_RUN, Costs, Plan, Step, costs
+from harness.lost_time_report import NAMES, Systems, chart, floor_table, paragraphs
 from harness.processes import Command, Job, SystemFailed, end_descendants
 from harness.provenance import REPOSITORY
 from harness.replica_groups import STOP_DEADLINE, seamark_sources
 from harness.systems import TRAINING
+from seamark._storage.host_plan import MAIN_SHARE
 
 Record = dict[str, Any]
 
 USUAL = {"ranks": 2, "longest_step": 10.0}
 """What a workload has unless it says otherwise. A run whose steps take longer, on average, has failed."""
 MODEL = "HuggingFaceTB/SmolLM2-135M"
+SLEEPING = {"model": None, "slow_snapshot": 1.0, "slow_steps": 5}
+"""What the workloads that sleep have in common. Four slow snapshots end the phase with a snapshot in each step."""
 # The warm-up has two saves of a peer, which make its buffers. Each fault is halfway between two saves.
 WORKLOADS: dict[str, tuple[Plan, Record]] = {
     "large": (
-        Plan(interval=10, warm_up=25, steady=30, after_kill=10, faults=4),
-        {"title": "1 GB for each rank, steps of 1 s", "model": None, "megabytes": 1000, "sleep": 1.0, "save_every": 9},
+        Plan(interval=4, warm_up=10, steady=20, after_kill=4, faults=5),
+        SLEEPING | {"title": "500 MB for each rank, steps of 1 s", "megabytes": 500, "sleep": 1.0, "save_every": 1},
     ),
     "short": (
-        Plan(interval=120, warm_up=300, steady=480, after_kill=120, faults=4),
-        {
-            "title": "100 MB for each rank, steps of 25 ms",
-            "model": None,
-            "megabytes": 100,
-            "sleep": 0.02,
-            "save_every": 2.8,
-        },
+        Plan(interval=40, warm_up=100, steady=240, after_kill=40, faults=5),
+        SLEEPING
+        | {"title": "100 MB for each rank, steps of 25 ms", "megabytes": 100, "sleep": 0.024, "save_every": 0.7},
+    ),
+    "ddp": (
+        Plan(interval=6, warm_up=15, steady=30, after_kill=6, faults=5),
+        SLEEPING
+        | {"title": "DDP with 200 MB, steps of 250 ms", "megabytes": 200, "sleep": 0.25, "save_every": 1}
+        | {"is_replicated": True},
     ),
     "finetuning": (
         Plan(interval=8, warm_up=20, steady=32, after_kill=8, faults=1),
@@ -52,16 +59,19 @@ WORKLOADS: dict[str, tuple[Plan, Record]] = {
     ),
 }
 ONCE = ("nothing", "torch.save")
-"""The systems that run only in the first round. Their noise is small beside the 30 minutes between two saves."""
-BESIDE = {"plain": "nothing", "seamark": "seamark", "control": "nothing"}
-"""The programs that share a core, and their systems. The control shows what the method finds where there is nothing."""
+"""The systems that have only one round. Their noise is small beside the 30 minutes between two saves."""
+PAIRS, BYTES_OF_PAIR = 3, 2.2e9
+"""The jobs with Seamark, and as many without, that measure a workload's floor. Equal processes differ in speed."""
+ENDLESS = Plan(interval=10**6, warm_up=10**6, steady=0, after_kill=1, faults=0)
+SPARE_SECONDS = 30.0
+"""What --minutes leaves for ending the last run, and for the tables."""
 QUICK_PLAN = Plan(interval=2, warm_up=1, steady=6, after_kill=2, faults=1)
 # glibc then keeps freed memory, as torch does on a GPU. New pages for each step's gradients make it slow and uneven.
 KEEP_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**40)}
 EXAMPLES = """\b
 Examples:
   python benchmarks/whole_run.py --quick --workloads large       does it run here?
-  python benchmarks/whole_run.py --json whole_run.json --svg whole_run.svg
+  python benchmarks/whole_run.py --workloads large,short,ddp --full-rounds 1 --minutes 33 --json whole_run.json
   python benchmarks/whole_run.py --workloads short --rounds 6    smaller errors
   python benchmarks/whole_run.py --redraw whole_run.json --svg whole_run.svg
 """
@@ -91,7 +101,7 @@ def launch(system: str, python: str, plan: Plan, settings: Record, first_step: i
         if not first_step and plan.faults:
             # By default, the first checkpoint would come after minutes. The later jobs have the default interval.
             environment = environment | {"SEAMARK_SAVE_EVERY": str(settings["save_every"])}
-        if next((kind for step, kind in plan.kinds.items() if step > first_step), "") == "hang":
+        if next((kind for step, kind in plan.kinds.items() if step > first_step), "") in STALLS:
             environment = environment | {"SEAMARK_IDLE_TIMEOUT": str(TIMEOUT_AS_RUN)}
         return Command([python, "-m", "seamarkd.cli", "run", "--auto-resume", *job], environment | seamark_sources())
     # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
@@ -101,8 +111,17 @@ def launch(system: str, python: str, plan: Plan, settings: Record, first_step: i
     return Command([python, "-m", "torch.distributed.run", "--local-addr", "127.0.0.1", *job], environment)
 
 
+def steps_of(lines: Sequence[Record]) -> list[Record]:
+    """A rank's reports of steps, each with whether the report of a snapshot precedes it."""
+    return [
+        line | {"has_snapshot": "snapshot" in before}
+        for before, line in itertools.pairwise([{}, *lines])
+        if "step" in line
+    ]
+
+
 def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults: int) -> list[Step]:
-    """Joins the reports of the ranks. Raises SystemFailed if the run had other restarts than the planned ones."""
+    """Joins the ranks' `steps_of`. Raises SystemFailed if the run had other restarts than the planned ones."""
     restarts = max(len({line["pid"] for line in lines}) for lines in by_rank) - 1
     if restarts != faults or len({tuple(line["step"] for line in lines) for lines in by_rank}) > 1:
         raise SystemFailed(f"not the planned run: {restarts} restarts for {faults} faults; --work-dir keeps the logs")
@@ -111,15 +130,16 @@ def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults:
             now[0]["step"],
             round(max(line["at"] for line in now) - max(line["at"] for line in before), 5),
             round(fmean(line["work"] for line in now), 5),
+            now[0]["has_snapshot"],
         )
         for before, now in itertools.pairwise([[{"at": launched}], *zip(*by_rank, strict=True)])
     ]
 
 
 def read_reports(directory: Path, ranks: int) -> list[list[Record]]:
-    """The lines that each rank has reported."""
+    """The complete lines that each rank has reported."""
     files = [(directory / f"reports/{rank}.jsonl").read_text() for rank in range(ranks)]
-    return [[json.loads(line) for line in file.splitlines()] for file in files]
+    return [[json.loads(line) for line in file.split("\n")[:-1]] for file in files]
 
 
 def wait_for_mark(job: Job, mark: Path, deadline: float) -> None:
@@ -131,24 +151,23 @@ def wait_for_mark(job: Job, mark: Path, deadline: float) -> None:
         time.sleep(0.1)
 
 
-def train(system: str, python: str, plan: Plan, settings: Record, directory: Path) -> Record:
-    """One whole run: its steps and each rank's final bits, or its error."""
+def train(system: str, python: str, plan: Plan, settings: Record, directory: Path, limit: float = math.inf) -> Record:
+    """One whole run of at most ``limit`` seconds: its steps and each rank's final bits, or its error."""
     settings = USUAL | settings
-    limit = 120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps
+    limit = min(limit, 120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps)
     launched, job = time.monotonic(), Job([launch(system, python, plan, settings)], directory)
     try:
         for step, kind in plan.kinds.items() if system != "nothing" else ():
             if kind in ("preemption", "lost host"):
                 wait_for_mark(job, directory / f"failed-{step}", launched + limit)
-                job.stop(120.0) if kind == "preemption" else end_descendants()
+                job.stop(min(120.0, launched + limit - time.monotonic())) if kind == "preemption" else end_descendants()
                 command = launch(system, python, plan, settings, step)
                 environment = {**command.environment, "BENCHMARK_REPORTS": str(directory / "reports")}
                 again = Command(["env", "--chdir", str(directory), *command.arguments], environment)
                 job = Job([again], directory.with_name(f"{directory.name}-{step}"))
-        job.wait(limit)
+        job.wait(launched + limit - time.monotonic())
         by_rank = read_reports(directory, settings["ranks"])
-        stepped = [[line for line in lines if "step" in line] for lines in by_rank]
-        steps = finished_steps(stepped, launched, 0 if system == "nothing" else plan.faults)
+        steps = finished_steps([*map(steps_of, by_rank)], launched, 0 if system == "nothing" else plan.faults)
         waits = [line["waits_before"] for line in by_rank[0] if "waits_before" in line]
         return {
             "seconds": time.monotonic() - launched,
@@ -157,7 +176,7 @@ def train(system: str, python: str, plan: Plan, settings: Record, directory: Pat
             "waits": sum(plan.warm_up <= step < plan.warm_up + plan.steady for step in waits),
             "steps": steps,
         }
-    except SystemFailed as error:
+    except (SystemFailed, OSError, LookupError) as error:
         return {"error": str(error)}
     finally:
         job.stop(STOP_DEADLINE)
@@ -166,29 +185,80 @@ def train(system: str, python: str, plan: Plan, settings: Record, directory: Pat
         os.sync()
 
 
-def share_a_core(plan: Plan, settings: Record, directory: Path) -> Record:
-    """The CPU times of a step for each program in `BESIDE`, or an error.
+def start_pairs(name: str, settings: Record, pairs: int, directory: Path) -> list[tuple[Job, ...]]:
+    """Starts so many jobs with Seamark, each with its control."""
+    return [
+        tuple(
+            Job([launch(system, sys.executable, ENDLESS, settings)], directory / f"{name}-{system}-{number}")
+            for system in ("seamark", "nothing")
+        )
+        for number in range(pairs)
+    ]
 
-    After the warm-up, their main threads run on one core at the same time, so its speed is the same for all.
+
+def wait_until_calm(jobs: Sequence[Job], seconds: float, deadline: float) -> None:
+    """Waits until each of Seamark's jobs has had no snapshot for so many seconds, or until the deadline."""
+    while (now := time.monotonic()) < deadline:
+        latest = [floor.last_snapshot(read_reports(job.directory, USUAL["ranks"])) or now for job in jobs]
+        if now >= max(latest) + seconds:
+            return
+        time.sleep(min(max(latest) + seconds, deadline) - now)
+
+
+def measure_floors(workloads: Mapping[str, Record], pairs: int, scale: float, directory: Path) -> dict[str, Record]:
+    """The pairs of jobs of each workload, and the errors of those that have failed.
+
+    All run at the same time. The main threads of a workload share one core, so its speed is the same for them.
+    ``scale`` multiplies the measured times.
     """
     directory.mkdir()
-    settings = USUAL | settings
-    sharing = {"core": max(os.sched_getaffinity(0)), "from": plan.warm_up, "ranks": len(BESIDE) * settings["ranks"]}
-    plan, settings = dataclasses.replace(plan, faults=0), settings | {"sharing": sharing}
-    jobs = [Job([launch(system, sys.executable, plan, settings)], directory / name) for name, system in BESIDE.items()]
+    settling, settled = min(scale, 1.0) * floor.SETTLING, scale * floor.SETTLED
+    # The last step that begins in the measured time has to end.
+    calm = settling + settled + 3.0
+    # With this cost, the default schedule leaves more than that time between two snapshots, as in an old run.
+    slow_snapshot = 1.3 * MAIN_SHARE * calm
+    cores, ranks = sorted(os.sched_getaffinity(0)), 2 * pairs * len(workloads) * USUAL["ranks"]
+    jobs: dict[str, list[tuple[Job, ...]]] = {}
+    failure = ""
     try:
-        found = {}
-        for job in jobs:
-            job.wait(240.0 + settings["longest_step"] * plan.steps)
-            by_rank = read_reports(job.directory, settings["ranks"])
-            clocks = [[line["cpu"] for line in lines if line.get("step", -1) >= plan.warm_up] for lines in by_rank]
-            found[job.directory.name] = cpu_per_step(clocks)
-        return found
+        for index, (name, settings) in enumerate(workloads.items()):
+            sharing = {"core": cores[index % len(cores)], "from": 1, "ranks": ranks}
+            # A step between two snapshots touches none of the bytes, and so many jobs need the memory.
+            small = {"megabytes": 5, "slow_snapshot": slow_snapshot, "slow_steps": ENDLESS.steps, "sharing": sharing}
+            jobs[name] = start_pairs(name, USUAL | settings | small, pairs, directory)
+        all_pairs = [*itertools.chain(*jobs.values())]
+        deadline = time.monotonic() + 60.0 + 5.0 * ranks
+        while len(list(directory.glob("ready-*"))) < ranks:
+            for job in itertools.chain(*all_pairs):
+                job.check_alive()
+            if time.monotonic() > deadline:
+                raise SystemFailed("the jobs have not started in time")
+            time.sleep(0.5)
+        wait_until_calm([ours for ours, _ in all_pairs], calm, time.monotonic() + 1.5 * calm + 30.0)
     except SystemFailed as error:
-        return {"error": str(error)}
+        failure = str(error)
     finally:
-        for job in jobs:
-            job.stop(STOP_DEADLINE)
+        end_descendants()
+    if failure:
+        return {name: {"pairs": [], "errors": [failure]} for name in workloads}
+    return {name: compare_pairs(started, settling, settled) for name, started in jobs.items()}
+
+
+def compare_pairs(jobs: Sequence[Sequence[Job]], settling: float, settled: float) -> Record:
+    """One workload's result of `measure_floors`."""
+    pairs, errors = [], []
+    for both in jobs:
+        try:
+            pairs.append(floor.pair(*(read_reports(job.directory, USUAL["ranks"]) for job in both), settling, settled))
+        except ValueError as error:
+            errors.append(f"{both[0].directory.name}: {error}")
+    return {"pairs": pairs, "errors": errors}
+
+
+def pairs_of(workload: Record) -> list[floor.Pair]:
+    """The pairs of jobs that have measured a workload's floor."""
+    stored = workload.get("floor", {}).get("pairs", ())
+    return [floor.Pair(floor.CpuPerStep(*ours), floor.CpuPerStep(*control), steps) for ours, control, steps in stored]
 
 
 def has_started_over(run: Record) -> bool:
@@ -196,56 +266,56 @@ def has_started_over(run: Record) -> bool:
     return sum(number == 0 for number, *_ in run.get("steps", ())) > 1
 
 
-def bits_after_new_start(plan: Plan, settings: Record, directory: Path) -> list[str] | None:
-    """The right result of a run that starts over after its first fault, and so begins with other values."""
-    return train("nothing", sys.executable, plan, settings | {"sleep": 0.0, "earlier_faults": 1}, directory).get("bits")
+def expected_bits(workload: Record, plan: Plan, run: Record) -> list[str] | None:
+    """The right result of a run. One that starts over after its first fault begins with other values."""
+    if has_started_over(run):
+        return workload.get("bits_after_new_start")
+    if plan != Plan(**workload["rounds"][0]["plan"]):
+        return workload.get("bits_of_short_run")
+    return workload["rounds"][0]["runs"].get("nothing", {}).get("bits")
 
 
 def evaluate(workload: Record) -> tuple[Systems, list[str]]:
-    """The costs in each round of each system that has the right result, and what went wrong with the others."""
+    """The costs in each round that has ended well, and what went wrong. Wrong bits exclude all rounds of a system."""
     found: dict[str, list[Costs]] = {}
-    errors = {}
+    errors = [f"the floor: {error}" for error in workload.get("floor", {}).get("errors", ())]
+    wrong, precise = set(), {}
+    if pairs := pairs_of(workload):
+        precise["in_each_step"] = fmean(pair.floor for pair in pairs)
+        precise["after_copy"] = max(0.0, fmean(pair.after_snapshot for pair in pairs))
     for turn in workload["rounds"]:
-        plain, cpu = workload["rounds"][0]["runs"].get("nothing", {"error": "it has not run"}), turn.get("cpu", {})
+        plain = workload["rounds"][0]["runs"].get("nothing", {"error": "it has not run"})
         for system, run in turn["runs"].items():
-            if error := run.get("error") or plain.get("error") or (system == "seamark" and cpu.get("error")):
-                errors[system] = error
-            elif run["bits"] != (workload.get("bits_after_new_start") if has_started_over(run) else plain["bits"]):
-                errors[system] = "the final bits differ from those of the run without protection"
+            plan = Plan(**turn["plan"] | {"faults": run.get("faults", turn["plan"]["faults"])})
+            if error := run.get("error") or plain.get("error"):
+                errors.append(f"{system}: {error}")
+            elif run["bits"] != expected_bits(workload, plan, run):
+                errors.append(f"{system}: the final bits differ from those of the run without protection")
+                wrong.add(system)
             elif system != "nothing":
                 both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
                 kind = {"is_peer": system != "seamark", "is_tuned": system != "torch.save"}
-                in_each_step = cpu["seamark"][0] - cpu["plain"][0] if "plain" in cpu else None
-                found.setdefault(system, []).append(
-                    costs(Plan(**turn["plan"]), *both, **kind, in_each_step=in_each_step)
-                )
-    right = {system: rounds for system, rounds in found.items() if system not in errors}
-    return right, [*map(": ".join, errors.items())]
-
-
-def cpu_table(rounds: Sequence[Record]) -> str:
-    """The Markdown for the results of `share_a_core`."""
-
-    def row(name: str, title: str) -> list[str]:
-        more = ([1e3 * (cpu[name][thread] - cpu["plain"][thread]) for cpu in rounds] for thread in (0, 1))
-        return [title, *(with_error(each, 2, "ms", "+") for each in more)]
-
-    rows = [row("seamark", "Seamark"), row("control", "control: torchrun again")]
-    return markdown_table(["CPU time per step, beyond torchrun", "main thread", "other threads"], rows)
+                try:
+                    measured = costs(plan, *both, **kind, **precise)
+                except ValueError as reason:
+                    errors.append(f"{system}: {reason}")
+                else:
+                    found.setdefault(system, []).append(measured)
+    return {system: found[system] for system in NAMES if system in found and system not in wrong}, errors
 
 
 def described(workload: Record, systems: Systems, errors: Sequence[str]) -> str:
     """The Markdown for what `evaluate` has found."""
-    settings = workload["settings"]
+    settings, pairs = workload["settings"], pairs_of(workload)
     said = [f"### {settings['title']}"]
     if systems:
         said.append(
             f"A step without protection takes {next(iter(systems.values()))[0].step:.3f} s. "
             "Each system in the tables ends with the bits of a run without protection."
         )
-        said += paragraphs(systems)
-    if shared := [turn["cpu"] for turn in workload["rounds"] if "plain" in turn.get("cpu", {})]:
-        said.append(cpu_table(shared))
+        said += paragraphs(systems, pairs)
+    if pairs:
+        said.append(floor_table(pairs))
     said += [
         f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
         for turn in workload["rounds"]
@@ -269,12 +339,67 @@ def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
     return failed
 
 
+def order_of_runs(names: Sequence[str], systems: Sequence[str], rounds: int) -> Iterator[tuple[str, int, str]]:
+    """Yields the workload, the round and the system of each run. What a stop would lose first matters least."""
+    repeated = [system for system in systems if system not in ONCE]
+    for number, name in itertools.product(range(rounds), names):
+        # The order alternates, so that a drift of the machine meets all systems alike.
+        for system in repeated[:: -1 if number % 2 else 1] if number else ["nothing", *repeated]:
+            yield name, number, system
+    yield from ((name, 0, "torch.save") for name in names if "torch.save" in systems)
+
+
+def add_run(
+    workload: Record, number: int, system: str, python: str, work: Path, *, full_rounds: int, deadline: float
+) -> str:
+    """Adds a run to a round of the workload, if the time that is left seems enough. Returns a line of progress.
+
+    Once a system has had all faults in ``full_rounds`` runs, its only fault is a kill.
+    """
+    name, turns, settings = workload["name"], workload["rounds"], workload["settings"]
+    full = plan = Plan(**turns[number]["plan"])
+    done = [(each, run) for turn in turns for each, run in turn["runs"].items() if "seconds" in run]
+    if sum(each == system for each, _ in done) >= full_rounds:
+        plan = dataclasses.replace(full, faults=1)
+    alike = {each: run["seconds"] for each, run in done if run["faults"] == plan.faults}
+    expected = alike.get(system) or max(alike.values(), default=0.0)
+    if expected >= (seconds_left := deadline - time.monotonic()):
+        return f"{name}, {system}: left out, because of --minutes"
+    if settings["model"]:
+        settings = settings | {"model": prepare_finetuning(settings["model"], work)}
+    if system == "nothing":
+        # Only its steady phase is compared.
+        settings = settings | {"sleeps_in": [plan.warm_up - 2, plan.warm_up + plan.steady]}
+    # A system that hangs must leave time for the others.
+    limit = min(seconds_left, 2 * expected + 30.0 * (1 + plan.faults) if expected else math.inf)
+    place = work / f"{name}-{system}-{number}"
+    run = train(system, python, plan, settings, place, limit)
+    if "error" in run and time.monotonic() >= deadline:
+        return f"{name}, {system}: ended, because of --minutes"
+    if "bits" in run and system != "nothing" and not expected_bits(workload, plan, run):
+        is_anew = has_started_over(run)
+        sleepless = settings | {"sleep": 0.0, "earlier_faults": int(is_anew)}
+        reference = train("nothing", sys.executable, plan, sleepless, place.with_name(f"{place.name}-reference"))
+        workload["bits_after_new_start" if is_anew else "bits_of_short_run"] = reference.get("bits")
+    turns[number]["runs"][system] = run | {"faults": plan.faults}
+    return f"{name}, {system}: " + (run.get("error") or f"{run['seconds']:.0f} s")
+
+
+def new_workload(name: str, rounds: int, longer: int, quick: bool) -> Record:
+    """A workload's record in the result file, still without runs."""
+    plan, settings = WORKLOADS[name]
+    turns = [{"plan": dataclasses.asdict(plan.times(longer)), "runs": {}} for _ in range(1 if quick else rounds)]
+    return {"name": name, "settings": settings | {"save_every": settings["save_every"] * longer}, "rounds": turns}
+
+
 @click.command(epilog=EXAMPLES)
 @options.names_option("--workloads", "names", tuple(WORKLOADS), "Workloads to run")
 @options.names_option("--systems", "chosen", tuple(NAMES), "Systems to run beside the one without protection")
 @click.option("--rounds", type=click.IntRange(1), default=3, help="Repetitions, from which the errors follow.")
+@click.option("--full-rounds", type=click.IntRange(1), help="After so many rounds, the only fault is a kill.")
 @click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps in each phase and interval.")
-@click.option("--quick", is_flag=True, help="9 steps and one kill; the figures mean nothing.")
+@click.option("--quick", is_flag=True, help="One round and a short floor, whose figure means nothing.")
+@click.option("--minutes", type=click.FloatRange(1), default=math.inf, help="Leave out the runs that would end later.")
 @click.option("--svg", "svg_path", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart.")
 @click.option("--redraw", type=click.File(), help="Run nothing: make the tables and the chart from this result file.")
 @options.peer_env_option("lm-resiliency")
@@ -284,8 +409,10 @@ def main(
     names: tuple[str, ...],
     chosen: tuple[str, ...],
     rounds: int,
+    full_rounds: int | None,
     longer: int,
     quick: bool,
+    minutes: float,
     svg_path: Path | None,
     redraw: Any,
     peer_env: Path,
@@ -304,7 +431,13 @@ def main(
         sys.exit(int(show(workloads, svg_path)))
     if "finetuning" in names and not util.find_spec("transformers"):
         raise click.ClickException("the fine-tuning needs transformers: pip install transformers")
-    run, workloads, versions = options.BenchmarkRun("whole_run", 0, json_path), [], {}
+    deadline = time.monotonic() + 60 * minutes - SPARE_SECONDS
+    run = options.BenchmarkRun("whole_run", 0, json_path)
+    workloads = {name: new_workload(name, rounds, longer, quick) for name in names}
+    versions = dict(run.facts["versions"])
+    records = {"versions": versions, "workloads": [*workloads.values()]}
+    if "finetuning" in names:
+        versions["transformers"] = metadata.version("transformers")
     with run.measuring(), options.work_directory(work_dir) as work:
         pythons = dict.fromkeys(("nothing", *chosen), sys.executable)
         if "lm-resiliency" in chosen:
@@ -312,29 +445,20 @@ def main(
             if error:
                 raise click.ClickException(f"can't install lm-resiliency ({error}): leave it out with --systems")
             pythons["lm-resiliency"], versions["lm-resiliency"] = str(peer.python), peer.version
-        for name in dict.fromkeys(names):
-            plan, settings = WORKLOADS[name]
-            plan = (QUICK_PLAN if quick else plan).times(longer)
-            settings, turns = settings | {"save_every": settings["save_every"] * longer}, []
-            workloads.append({"name": name, "settings": settings, "rounds": turns})
-            if settings["model"]:
-                versions["transformers"] = metadata.version("transformers")
-                settings = {**settings, "model": prepare_finetuning(settings["model"], work)}
-            for number in range(1 if quick else rounds):
-                turns.append(turn := {"plan": dataclasses.asdict(plan), "runs": (runs := {})})
-                # A step that computes would take the core from the others.
-                if "seamark" in chosen and "sleep" in settings:
-                    turn["cpu"] = share_a_core(plan, settings, work / f"{name}-cpu-{number}")
-                # The order alternates, so that a drift of the machine meets all systems alike.
-                for system in [each for each in pythons if not (number and each in ONCE)][:: -1 if number % 2 else 1]:
-                    done = runs[system] = train(
-                        system, pythons[system], plan, settings, work / f"{name}-{system}-{number}"
-                    )
-                    click.echo(f"{name}, {system}: " + (done.get("error") or f"{done['seconds']:.0f} s"), err=True)
-            if any(has_started_over(done) for turn in turns for done in turn["runs"].values()):
-                workloads[-1]["bits_after_new_start"] = bits_after_new_start(plan, settings, work / f"{name}-new-start")
-    records = {"versions": run.facts["versions"] | versions, "workloads": workloads}
-    run.finish("", records, failed=show(workloads, svg_path))
+        # A step that computes would take the core from the others.
+        sleeping = {name: each["settings"] for name, each in workloads.items() if "sleep" in each["settings"]}
+        if "seamark" in chosen and sleeping:
+            room = int(psutil.virtual_memory().available / BYTES_OF_PAIR / len(sleeping))
+            pairs, scale = (1, 0.1) if quick else (max(1, min(PAIRS, room)), longer)
+            for name, found in measure_floors(sleeping, pairs, scale, work / "floor").items():
+                workloads[name]["floor"] = found
+                click.echo(f"{name}, the floor: " + ("; ".join(found["errors"]) or f"{pairs} pairs"), err=True)
+            run.keep(records)
+        for name, number, system in order_of_runs([*workloads], [*pythons], 1 if quick else rounds):
+            limits = {"full_rounds": full_rounds or rounds, "deadline": deadline}
+            click.echo(add_run(workloads[name], number, system, pythons[system], work, **limits), err=True)
+            run.keep(records)
+    run.finish("", records, failed=show(records["workloads"], svg_path))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ TENSORS = 300
 
 system, plan = sys.argv[1], SimpleNamespace(**json.loads(sys.argv[2]))
 on_gpus = hasattr(plan, "layers")
+is_replicated = getattr(plan, "is_replicated", False)
 torch.set_num_threads(1)
 if on_gpus:
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -119,29 +120,40 @@ class OnGpus:
 
 
 class LargeState:
-    """Each rank has a state of its own, and sleeps as if a GPU worked."""
+    """Sleeps as if a GPU worked. Each rank has a state of its own, or the same as all others under DDP."""
 
     def __init__(self) -> None:
         # After a kill it begins with other values, so the final bits are right only if each byte was restored.
-        first = rank + ranks * (len(list(Path().glob("failed-*"))) + getattr(plan, "earlier_faults", 0))
+        first = ranks * (earlier_faults() + getattr(plan, "earlier_faults", 0)) + (0 if is_replicated else rank)
         shape = (plan.megabytes * 2**18 // TENSORS,)
         self._large = nn.ParameterList(torch.full(shape, first + index / TENSORS) for index in range(TENSORS))
         self._small = nn.Linear(4, 1)
-        self.model = nn.ModuleList([self._large, self._small])
+        self._small.large = self._large
+        self.model: nn.Module = self._small
+        if is_replicated:
+            # DDP broadcasts the large tensors, but reduces no gradients for them, which would take both cores.
+            self._large.requires_grad_(False)
+            self.model = nn.parallel.DistributedDataParallel(self._small)
+            self._large.requires_grad_(True)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
 
     def compute(self, step: int) -> float:
         """Makes the gradients. Returns the time asleep."""
-        self._small(torch.ones(4)).sum().backward()
+        self.model(torch.full((4,), 1.0 + rank)).sum().backward()
         # Each tensor changes between two saves. To change all in each step would take 10 ms, and add noise.
         with torch.no_grad():
             for index in range(step % plan.interval, TENSORS, plan.interval):
                 self._large[index][0] += 1
-        time.sleep(plan.sleep / 2)
+        sleep = plan.sleep if step in range(*getattr(plan, "sleeps_in", [plan.steps])) else 0.0
+        time.sleep(sleep / 2)
         fail_if_planned(step)
-        time.sleep(plan.sleep / 2)
+        time.sleep(sleep / 2)
         dist.barrier()
-        return plan.sleep
+        return sleep
+
+
+def earlier_faults() -> int:
+    return len(list(Path().glob("failed-*")))
 
 
 def fail_if_planned(step: int) -> None:
@@ -152,6 +164,9 @@ def fail_if_planned(step: int) -> None:
     if system == "dcp" and kind != "preemption":
         # torchrun ends the other ranks with SIGTERM, and they can't save without the victim.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if kind == "deadlock":
+        timeout = None if system == "seamark" else timedelta(seconds=plan.timeout)
+        groups = [dist.new_group(timeout=timeout) for _ in range(2)]
     dist.barrier()
     if rank == ranks - 1:
         # Unlike touch(), this is no output that --auto-resume would hide from the next set-up.
@@ -161,6 +176,8 @@ def fail_if_planned(step: int) -> None:
     if kind == "preemption":
         # Meanwhile all ranks get the signal, so that a peer needs no collective to agree on it.
         time.sleep(0.5)
+    elif kind == "deadlock":
+        dist.all_reduce(torch.ones(1), group=groups[rank == ranks - 1])
     elif rank == ranks - 1:
         time.sleep(3600)
     elif kind == "hang" and system != "seamark":
@@ -176,7 +193,7 @@ def with_dcp() -> Iterator[int]:
         if is_sharded:
             return dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
         # dcp takes plain tensors of the same name for replicas, and would save only one rank's. This SGD has no state.
-        return {f"rank{rank}": model.state_dict()}
+        return {"model" if is_replicated else f"rank{rank}": model.state_dict()}
 
     def complete() -> list[int]:
         return sorted(int(path.parent.name) for path in CHECKPOINTS.glob("*/.metadata"))
@@ -249,12 +266,30 @@ def with_torch_save() -> Iterator[int]:
         yield step
 
 
-def move_to_shared_core() -> None:
-    """Waits for the ranks of the other programs, and then runs this thread on the same core as theirs."""
+def watch_snapshots() -> None:
+    """Reports each of Seamark's snapshots, and delays the first job's by ``plan.slow_snapshot`` seconds.
+
+    That applies in the first ``plan.slow_steps``. Seamark takes a snapshot in each step until they have cost 2 s, and
+    then chooses an interval by the cost of the latest three.
+    """
+    slow_steps = range(1, 0 if earlier_faults() else plan.slow_steps)
+    delayed = set()
+
+    def on_snapshot(*_: object) -> None:
+        # Seamark may read the state twice for a snapshot, and reads it in the first step without taking one.
+        if (latest := globals().get("step", -1)) in slow_steps and latest not in delayed:
+            delayed.add(latest)
+            time.sleep(plan.slow_snapshot)
+        report(snapshot=True)
+
+    optimizer.register_state_dict_pre_hook(on_snapshot)
+
+
+def wait_for_other_jobs() -> None:
+    """Waits for the ranks of all jobs that measure the floor, whose imports would disturb this one."""
     os.mknod(f"../ready-{os.getpid()}")
     while len(list(Path("..").glob("ready-*"))) < plan.sharing["ranks"]:
-        time.sleep(0.05)
-    os.sched_setaffinity(0, {plan.sharing["core"]})
+        time.sleep(0.5)
 
 
 def bits() -> str:
@@ -275,10 +310,14 @@ def report(**fields: object) -> None:
 REPORTS = os.open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 workload = OnGpus() if on_gpus else Finetuning() if plan.model else LargeState()
 model, optimizer = workload.model, workload.optimizer
+if system == "seamark" and hasattr(plan, "slow_snapshot"):
+    watch_snapshots()
+if hasattr(plan, "sharing"):
+    wait_for_other_jobs()
 loops = {"dcp": with_dcp, "lm-resiliency": with_lm_resiliency, "torch.save": with_torch_save}
 for step in loops[system]() if system in loops else range(plan.steps):
     if hasattr(plan, "sharing") and step == plan.sharing["from"]:
-        move_to_shared_core()
+        os.sched_setaffinity(0, {plan.sharing["core"]})
     work = workload.compute(step)
     optimizer.step()
     optimizer.zero_grad()

@@ -1,0 +1,85 @@
+"""Simulates the intervals that Seamark's own rules choose in a run, which knows only its own failures. It is pure."""
+
+from __future__ import annotations
+
+import functools
+import math
+import random
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from seamark._storage import host_plan
+
+SIMULATED_FAILURES, MOST_RUNS = 1000, 100
+"""Runs are simulated until they have had about so many failures, or are so many."""
+SHORTEST_SLICE, SLICE_OF_AGE = 60.0, 0.1
+"""The plan is made again after so many seconds, or after this fraction of the run's age if that is longer."""
+
+Shares = Sequence[tuple[str, float]]
+"""Each kind of failure with its share."""
+
+
+class Schedule(NamedTuple):
+    """The means over the time of a run.
+
+    Attributes:
+        copies, writes: their number in a second.
+        between_copies, between_writes: the seconds of the interval into which a random moment falls.
+    """
+
+    copies: float
+    writes: float
+    between_copies: float
+    between_writes: float
+
+
+def fixed(interval: float) -> Schedule:
+    """Returns the schedule of a system that copies and writes every ``interval`` seconds."""
+    return Schedule(1 / interval, 1 / interval, interval, interval)
+
+
+def following(plan: host_plan.HostPlan, step: float) -> Schedule:
+    """Returns the schedule under one plan. A checkpoint uses a snapshot that is due near it, or else takes its own."""
+    between = max(plan.snapshot_every, step)
+    copies = max(1, math.ceil(plan.save_from / between))
+    period = max(step, min(copies * between, plan.save_every))
+    last = period - (copies - 1) * between
+    return Schedule(copies / period, 1 / period, ((copies - 1) * between**2 + last**2) / period, period)
+
+
+@functools.cache
+def learned(costs: host_plan.Costs, between_faults: float, shares: Shares, length: float) -> Schedule:
+    """Returns the mean schedule of runs that train for ``length`` seconds, with the default settings."""
+    chance = random.Random(0)
+    runs = min(MOST_RUNS, math.ceil(SIMULATED_FAILURES * between_faults / length))
+    slices = [each for _ in range(runs) for each in _one_run(costs, between_faults, shares, length, chance)]
+    weighted = ([seconds * value for value in schedule] for seconds, schedule in slices)
+    return Schedule(*(sum(values) / runs / length for values in zip(*weighted, strict=True)))
+
+
+def _one_run(
+    costs: host_plan.Costs, between_faults: float, shares: Shares, length: float, chance: random.Random
+) -> Iterator[tuple[float, Schedule]]:
+    """Yields the seconds and the schedule of each slice of a run whose failures come at random times."""
+    kinds, weights = zip(*shares, strict=True)
+    failures = host_plan.Failures()
+    job_began = 0.0
+    next_fault = chance.expovariate(1 / between_faults)
+    while (began := failures.seconds) < length:
+        ended = min(began + max(SHORTEST_SLICE, SLICE_OF_AGE * began), next_fault, length)
+        middle = (began + ended) / 2
+        plan = host_plan.plan_for(
+            host_plan.FULL,
+            costs._replace(age=middle - job_began),
+            failures._replace(seconds=middle),
+            host_plan.Wishes(),
+        )
+        yield ended - began, following(plan, costs.step)
+        failures = failures._replace(seconds=ended)
+        if ended == next_fault:
+            (kind,) = chance.choices(kinds, weights)
+            is_new_job = kind in ("preemption", "lost host")
+            failures = failures._replace(is_stopped=kind == "preemption")
+            failures = failures.after_restart("disk" if is_new_job else "memory")
+            job_began = ended if is_new_job else job_began
+            next_fault += chance.expovariate(1 / between_faults)
