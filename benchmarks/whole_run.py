@@ -266,13 +266,14 @@ def has_started_over(run: Record) -> bool:
     return sum(number == 0 for number, *_ in run.get("steps", ())) > 1
 
 
-def expected_bits(workload: Record, plan: Plan, run: Record) -> list[str] | None:
-    """The right result of a run. One that starts over after its first fault begins with other values."""
-    if has_started_over(run):
-        return workload.get("bits_after_new_start")
-    if plan != Plan(**workload["rounds"][0]["plan"]):
-        return workload.get("bits_of_short_run")
-    return workload["rounds"][0]["runs"].get("nothing", {}).get("bits")
+def reference_of(workload: Record, plan: Plan, run: Record) -> str:
+    """The workload's key for the right bits of a run, or "" if they are those of the run without protection.
+
+    A run with fewer faults has fewer steps, and one that starts over after its first fault begins with other values.
+    """
+    is_short = plan != Plan(**workload["rounds"][0]["plan"])
+    parts = ["of_short_run"] * is_short + ["after_new_start"] * has_started_over(run)
+    return "_".join(["bits", *parts]) if parts else ""
 
 
 def evaluate(workload: Record) -> tuple[Systems, list[str]]:
@@ -289,7 +290,7 @@ def evaluate(workload: Record) -> tuple[Systems, list[str]]:
             plan = Plan(**turn["plan"] | {"faults": run.get("faults", turn["plan"]["faults"])})
             if error := run.get("error") or plain.get("error"):
                 errors.append(f"{system}: {error}")
-            elif run["bits"] != expected_bits(workload, plan, run):
+            elif run["bits"] != (workload.get(key) if (key := reference_of(workload, plan, run)) else plain["bits"]):
                 errors.append(f"{system}: the final bits differ from those of the run without protection")
                 wrong.add(system)
             elif system != "nothing":
@@ -376,11 +377,10 @@ def add_run(
     run = train(system, python, plan, settings, place, limit)
     if "error" in run and time.monotonic() >= deadline:
         return f"{name}, {system}: ended, because of --minutes"
-    if "bits" in run and system != "nothing" and not expected_bits(workload, plan, run):
-        is_anew = has_started_over(run)
-        sleepless = settings | {"sleep": 0.0, "earlier_faults": int(is_anew)}
+    if "bits" in run and (key := reference_of(workload, plan, run)) and not workload.get(key):
+        sleepless = settings | {"sleep": 0.0, "earlier_faults": int(has_started_over(run))}
         reference = train("nothing", sys.executable, plan, sleepless, place.with_name(f"{place.name}-reference"))
-        workload["bits_after_new_start" if is_anew else "bits_of_short_run"] = reference.get("bits")
+        workload[key] = reference.get("bits")
     turns[number]["runs"][system] = run | {"faults": plan.faults}
     return f"{name}, {system}: " + (run.get("error") or f"{run['seconds']:.0f} s")
 
