@@ -40,7 +40,7 @@ SLEEPING = {"model": None, "slow_snapshot": 1.0, "slow_steps": 5}
 WORKLOADS: dict[str, tuple[Plan, Record]] = {
     "large": (
         Plan(interval=4, warm_up=10, steady=20, after_kill=4, faults=5),
-        SLEEPING | {"title": "500 MB for each rank, steps of 1 s", "megabytes": 500, "sleep": 1.0, "save_every": 1},
+        SLEEPING | {"title": "400 MB for each rank, steps of 1 s", "megabytes": 400, "sleep": 1.0, "save_every": 1},
     ),
     "short": (
         Plan(interval=40, warm_up=100, steady=240, after_kill=40, faults=5),
