@@ -91,4 +91,6 @@ def test_a_host_downloads_each_chunk_once(copies, s3, bucket, marks, plain, monk
         assert machine.wait(machine.steps)[0] > 0
         chunks = [path for method, path in s3.requests if method == "GET" and re.search(r"share.*/\d{6}$", path)]
         assert len(chunks) == len(set(chunks)) >= 4
+        heads = [path for method, path in s3.requests if method == "GET" and re.search(r"share.*(header|json)$", path)]
+        assert len(heads) == len(set(heads)) >= 4
         assert machine.finish() == plain

@@ -120,4 +120,6 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
     upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}
     # The hooks of the optimizer and of the backward pass call those who have subscribed to them.
     subscribers = {"Recorder.before_update", "Recorder.begin.<locals>.<lambda>"}
-    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", *subscribers}
+    # A collective calls the rule that it was given.
+    rules = {"plain_parts", "for_writers"}
+    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check", *subscribers, *rules}

@@ -136,6 +136,7 @@ def ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     with ThreadPoolExecutor() as pool:
         groups = list(pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2)))
     monkeypatch.setattr(transfer, "host_group", lambda: None)
+    monkeypatch.setattr(transfer, "connect", lambda peers: None)
     monkeypatch.setattr(dist, "isend", lambda tensor, to, group: groups[0].send([tensor], to, 0))
     monkeypatch.setattr(dist, "irecv", lambda tensor, source, group: groups[1].recv([tensor], source, 0))
     monkeypatch.setattr(dist, "send", lambda *arguments, group: dist.isend(*arguments, group).wait())

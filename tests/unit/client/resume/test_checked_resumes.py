@@ -102,6 +102,7 @@ def test_steps_that_no_resume_compares_are_rarely_recorded(verdicts, tmp_path, m
     steps, begin = [], check.Recorder.begin
     monkeypatch.setattr(check.Recorder, "begin", lambda own, step: steps.append(step) or begin(own, step))
     monkeypatch.setattr(pacing, "VOTE_EVERY", 0.0)
+    monkeypatch.setattr(pacing, "BACK_OFF", 1)
     monkeypatch.setattr(check, "SAMPLE_EVERY", 1e6)
     train(tmp_path, steps=100)
     assert 32 <= len(steps) <= 40

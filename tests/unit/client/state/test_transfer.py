@@ -36,6 +36,7 @@ def exchanged(monkeypatch: pytest.MonkeyPatch, routes: list[tuple[int, int]], on
     monkeypatch.setattr(transfer, "dist", SimpleNamespace(send=send, isend=send_message, recv=receive, irecv=receive))
     monkeypatch.setattr(transfer, "own_rank", lambda: own.rank)
     monkeypatch.setattr(transfer, "host_group", lambda: None)
+    monkeypatch.setattr(transfer, "connect", lambda peers: None)
     with ThreadPoolExecutor(3) as pool:
         return list(pool.map(run, range(3)))
 

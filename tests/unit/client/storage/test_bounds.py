@@ -127,9 +127,9 @@ def test_the_rest_after_a_copy(took, every, rest):
 
 
 def test_copies_can_be_turned_off(monkeypatch):
-    assert [mirror.Mirror(float, has_other_hosts=others).is_on for others in (True, False)] == [True, False]
+    assert [mirror.Mirror(float, peers).is_on for peers in ([1], [])] == [True, False]
     monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "never")
-    assert not mirror.Mirror(float, has_other_hosts=True).is_on
+    assert not mirror.Mirror(float, [1]).is_on
 
 
 @pytest.mark.parametrize("receivers", [(1, 2, 0), (2, 2, 0)])
@@ -140,7 +140,7 @@ def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, 
     data = [torch.randint(256, (size,), dtype=torch.uint8) for size in (50_000, 8192, 0)]
 
     def as_rank(rank):
-        copies, memory, size = mirror.Mirror(float, has_other_hosts=True), HostMemory.private(), len(data[rank])
+        copies, memory, size = mirror.Mirror(float, [1]), HostMemory.private(), len(data[rank])
         copies._group = dist.ProcessGroupGloo(store, rank, 3, timedelta(seconds=30))
         own = Slots(memory, rank).take(size, (), 2)
         own.data(0, size).copy_(data[rank])
