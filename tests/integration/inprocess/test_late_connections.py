@@ -1,0 +1,19 @@
+"""Ranks that are no neighbours connect when they exchange a state, and a fault frees one that waits for that."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from support.checkout import PROGRAMS
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.mark.skipif(torch.__version__ < (2, 8), reason="Gloo connects all ranks at once in this torch")
+def test_a_late_connection_carries_a_state_and_can_be_cut(tmp_path):
+    command = [sys.executable, PROGRAMS / "late_connections.py", tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    said = {line for line in done.stdout.splitlines() if line.startswith("rank")}
+    assert said == {"rank 0 got []", "rank 1 got [2]", "rank 2 got [1]", "rank 1 was freed", "rank 2 was freed"}, done
