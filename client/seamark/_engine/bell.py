@@ -22,9 +22,11 @@ from seamark._worker.activity.steps import STEPS
 
 PATIENCE = 2.0
 """The seconds after which a round is void. A rank that holds the GIL may be waiting for a step that the round holds."""
-FOREVER = timedelta(days=20)
-"""Just under the longest timeout that torch's store takes."""
+LONGEST_WAIT = timedelta(days=20)
+"""The timeout of one wait in the store, which counts milliseconds in 32 bits."""
 VOID = b"void"
+MOST_MISSES = 3
+"""The steps in a row that may wait for a round in vain. After that, the loop leaves it to the planned votes."""
 
 
 class Promise(NamedTuple):
@@ -82,7 +84,14 @@ class Rounds:
 
     def wait(self, store: Any) -> None:
         """Sleeps until the next round opens."""
-        store.wait([self._key(self.number, self._rank)], FOREVER)
+        while True:
+            began = time.monotonic()
+            try:
+                store.wait([self._key(self.number, self._rank)], LONGEST_WAIT)
+                return
+            except RuntimeError:
+                if time.monotonic() - began < LONGEST_WAIT.total_seconds():
+                    raise
 
     def agree(self, store: Any, own: Promise) -> Promise | None:
         """Returns the highest promise of all ranks, or None on all ranks if one has not answered in time."""
@@ -124,7 +133,6 @@ class Bell:
         steps: the agreed steps whose vote has not begun.
         highest: the result of the latest round that was not void.
         is_overdue: whether ``longest`` has passed since `note_vote`.
-        is_deaf: whether this rank can't ring or answer, because the store can't be reached.
     """
 
     def __init__(self, rounds: Rounds | None, position: Callable[[], tuple[int, bool]], longest: float) -> None:
@@ -133,8 +141,8 @@ class Bell:
         self._requests: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         """The numbers of the rounds to open. None only wakes the thread."""
         self._waits_at: int | None = None
-        self._rung, self._voted_at = -1, time.monotonic()
-        self._is_open = self._is_closed = self.is_overdue = self.is_deaf = False
+        self._rung, self._misses, self._voted_at = -1, 0, time.monotonic()
+        self._is_open = self._is_closed = self.is_overdue = self._is_deaf = False
         self.steps: list[int] = []
         self.highest = Promise(0, False)
         self._threads = [threading.Thread(target=self._ring_on_request, name="seamark-ringer", daemon=True)]
@@ -143,9 +151,14 @@ class Bell:
         for thread in self._threads:
             thread.start()
 
+    @property
+    def is_broken(self) -> bool:
+        """Whether this rank can't call a vote, because the store is gone or a rank does not answer."""
+        return self._is_deaf or self._misses >= MOST_MISSES
+
     def ring(self) -> bool:
         """Asks for a round, unless one is coming. Returns whether the request is new."""
-        if self._rounds is None or self.is_deaf or self._rung == self._rounds.number:
+        if self._rounds is None or self._is_deaf or self._rung == self._rounds.number:
             return False
         self._rung = self._rounds.number
         self._requests.put(self._rung)
@@ -160,8 +173,9 @@ class Bell:
             return rings
         with self._changed:
             self._waits_at = step
-            if rings and not self.steps and self.ring():
-                self._changed.wait_for(lambda: self._is_open or self.is_deaf or rounds.number > self._rung, PATIENCE)
+            if rings and not (self.steps or self.is_broken) and self.ring():
+                self._misses += 1
+                self._changed.wait_for(lambda: self._is_open or self._is_deaf or rounds.number > self._rung, PATIENCE)
             self._changed.wait_for(lambda: not self._is_open)
             self._waits_at = None
             has_vote = any(each <= step for each in self.steps)
@@ -191,10 +205,10 @@ class Bell:
             while not self._is_closed:
                 if (number := self._next_request()) is not None and rounds:
                     rounds.open(store, number)
-            if rounds and not self.is_deaf:
+            if rounds and not self._is_deaf:
                 rounds.wake_own(store)
         except RuntimeError:
-            self.is_deaf = True
+            self._is_deaf = True
 
     def _next_request(self) -> int | None:
         left = self._voted_at + self._longest - time.monotonic()
@@ -215,7 +229,7 @@ class Bell:
                     self._answer(rounds, store)
             rounds.leave(store)
         with self._changed:
-            self._is_open, self.is_deaf = False, True
+            self._is_open, self._is_deaf = False, True
             self._changed.notify_all()
 
     def _answer(self, rounds: Rounds, store: Any) -> None:
@@ -232,7 +246,7 @@ class Bell:
         finally:
             with self._changed:
                 if agreed:
-                    self.highest = agreed
+                    self.highest, self._misses = agreed, 0
                     self.steps = [*self.steps, agreed.step]
                 rounds.number += 1
                 self._is_open = False

@@ -301,7 +301,7 @@ class Snapshots:
             self._pacing.is_asked = True
         plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self.memory.outlives and not has_failed())
         asks, self._asks = self._asks and not has_snapshot, False
-        watches = bool(self.holds) or (self._bell is not None and self._bell.is_deaf)
+        watches = bool(self.holds) or (self._bell is not None and self._bell.is_broken)
         own = own._replace(asks=asks, watches=watches, microseconds=int(1e6 * self._pacing.own_cost))
         if self._rank:
             return own

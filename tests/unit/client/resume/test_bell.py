@@ -6,6 +6,7 @@ import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from datetime import timedelta
 
 import pytest
 from torch.distributed import TCPStore
@@ -86,13 +87,35 @@ def test_a_round_without_a_rank_is_void_also_for_that_rank(ranks, monkeypatch):
     assert late.has_vote(1, rings=False)
 
 
+def test_a_rank_that_never_answers_holds_only_a_few_steps(ranks, monkeypatch):
+    job = ranks(2)
+    first = job.bell(0)
+    monkeypatch.setattr(bell, "PATIENCE", 0.05)
+    for step in range(bell.MOST_MISSES):
+        assert not first.is_broken
+        assert not first.has_vote(step, rings=True)
+        wait_for("the end of the round", lambda step=step: job.rounds[0].number > step)
+    monkeypatch.setattr(bell, "PATIENCE", 60.0)
+    assert first.is_broken
+    assert not first.has_vote(9, rings=True)
+    assert job.rounds[0].number == bell.MOST_MISSES
+
+
+def test_the_bell_outlasts_the_timeout_of_the_store(ranks, monkeypatch, capfd):
+    monkeypatch.setattr(bell, "LONGEST_WAIT", timedelta(seconds=0.05))
+    job = ranks(1)
+    alone = job.bell(0)
+    wait_for("torch's warning", lambda: "timed out" in capfd.readouterr().err)
+    assert alone.has_vote(0, rings=True)
+
+
 def test_a_lost_store_holds_no_step(ranks):
     job = ranks(2)
     first, _ = job.bell(0), job.bell(1)
     wait_for("the connections", lambda: len(job.connected) == 4)
     del job.server
     gc.collect()
-    wait_for("the loss", lambda: first.is_deaf)
+    wait_for("the loss", lambda: first.is_broken)
     assert not first.has_vote(3, rings=True)
 
 
