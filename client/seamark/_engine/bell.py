@@ -9,6 +9,7 @@ A round also shows a rank whose loop has ended that another rank has begun a fur
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import queue
@@ -24,9 +25,13 @@ PATIENCE = 2.0
 """The seconds after which a round is void. A rank that holds the GIL may be waiting for a step that the round holds."""
 LONGEST_WAIT = timedelta(days=20)
 """The timeout of one wait in the store, which counts milliseconds in 32 bits."""
+EXIT_PATIENCE = 30.0
+"""The seconds for which the exit waits for a thread that is still connecting, or whose store is slow."""
 VOID = b"void"
 MOST_MISSES = 3
 """The steps in a row that may wait for a round in vain. After that, the loop leaves it to the planned votes."""
+
+_running: set[Bell] = set()
 
 
 class Promise(NamedTuple):
@@ -148,6 +153,7 @@ class Bell:
         self._threads = [threading.Thread(target=self._ring_on_request, name="seamark-ringer", daemon=True)]
         if rounds:
             self._threads.append(threading.Thread(target=self._listen, args=[rounds], name="seamark-bell", daemon=True))
+        _running.add(self)
         for thread in self._threads:
             thread.start()
 
@@ -186,21 +192,23 @@ class Bell:
         """Notes that a vote begins."""
         self._voted_at, self.is_overdue = time.monotonic(), False
 
-    def close(self) -> None:
-        """Ends the threads. Python would abort if one of them returned from torch during the exit."""
-        if os.getpid() != self._pid or self._is_closed:
+    def close(self, patience: float | None = None) -> None:
+        """Ends the threads, and waits for them briefly or for ``patience`` seconds."""
+        if os.getpid() != self._pid:
             return
         self._is_closed = True
         self._requests.put(None)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + (patience or PATIENCE)
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
+        if not any(thread.is_alive() for thread in self._threads):
+            _running.discard(self)
 
     def _ring_on_request(self) -> None:
         rounds = self._rounds
         try:
-            # Not only at a ring, because torch looks up the store's name, which can take seconds.
+            # Not only at a ring, because the look-up of a host's name can take seconds.
             store = rounds and rounds.connect()
             while not self._is_closed:
                 if (number := self._next_request()) is not None and rounds:
@@ -209,6 +217,8 @@ class Bell:
                 rounds.wake_own(store)
         except RuntimeError:
             self._is_deaf = True
+            # The other thread may sleep forever now, so no exit waits for it.
+            _running.discard(self)
 
     def _next_request(self) -> int | None:
         left = self._voted_at + self._longest - time.monotonic()
@@ -251,6 +261,13 @@ class Bell:
                 rounds.number += 1
                 self._is_open = False
                 self._changed.notify_all()
+
+
+@atexit.register
+def _close_all() -> None:
+    """Ends all threads, because Python aborts if one of them returns from torch while it shuts down."""
+    for bell in list(_running):
+        bell.close(EXIT_PATIENCE)
 
 
 def _poll(is_done: Callable[[], bool], seconds: float) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import ipaddress
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -13,8 +15,9 @@ import torch.distributed as dist
 
 from seamark._base.environment import STORE
 from seamark._torch.group import default_store, gather, own_rank
+from seamark._torch.resolver import no_names
 
-TIMEOUT = timedelta(seconds=60)
+CONNECT_TIMEOUT, TIMEOUT = timedelta(seconds=10), timedelta(seconds=60)
 POLL_EVERY = 0.25
 """The seconds between two looks into a store that can't wake a client. torch's own wait reads a file every 10 ms."""
 
@@ -61,4 +64,18 @@ def shared_store() -> SharedStore:
 
 
 def _connect(host: str, port: int) -> Any:
-    return dist.TCPStore(host, port, is_master=False, timeout=TIMEOUT, wait_for_workers=False)
+    try:
+        with no_names() if _is_address(host) else contextlib.nullcontext():
+            store = dist.TCPStore(host, port, is_master=False, timeout=CONNECT_TIMEOUT, wait_for_workers=False)
+    except OSError as error:
+        raise RuntimeError(f"can't connect to the store: {error}") from error
+    store.set_timeout(TIMEOUT)
+    return store
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True

@@ -3,6 +3,9 @@
 import gc
 import math
 import random
+import socket
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -13,6 +16,7 @@ from torch.distributed import TCPStore
 
 from seamark._engine import bell
 from seamark._engine.bell import Bell, Promise, Rounds
+from seamark._torch.resolver import no_names
 from support.standalone import wait_for
 
 
@@ -128,3 +132,29 @@ def test_a_vote_becomes_overdue_without_a_step():
         assert alone.has_vote(0, rings=True)
     finally:
         alone.close()
+
+
+SLOW_CONNECTION = """
+import math, threading
+from torch.distributed import TCPStore
+from seamark._engine import bell
+
+server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+def connect():
+    threading.main_thread().join()
+    return TCPStore("127.0.0.1", server.port)
+
+bell.PATIENCE = 0.01
+bell.Rounds.leave = lambda *_: print("has left")
+bell.Bell(bell.Rounds("run", 0, 2, connect, False), lambda: (0, False), math.inf).close()
+"""
+
+
+def test_the_exit_waits_for_a_thread_that_is_still_connecting():
+    assert subprocess.check_output([sys.executable, "-c", SLOW_CONNECTION], text=True) == "has left\n"
+
+
+def test_a_connection_asks_no_name_server_but_gets_a_definite_answer():
+    with no_names(), pytest.raises(socket.herror, match="Unknown host"):
+        socket.gethostbyaddr("127.0.0.9")
