@@ -34,7 +34,7 @@ UNSEEN = b"\xff" * DIGEST_BYTES
 _SEGMENTS_SENT = struct.Struct("=156xI")
 """``tcpi_data_segs_out`` of ``struct tcp_info`` (linux/tcp.h)."""
 
-Ends = Sequence[tuple[str, int]]
+Ends = tuple[tuple[str, int], tuple[str, int]]
 """The address and port at both ends of a connection."""
 
 
@@ -98,14 +98,16 @@ def check_peer(group: Any, peer: int, loops: Sequence[GlooLoop]) -> bool:
     Raises:
         StrangerError: it is not sure that the peer is a rank of the job.
     """
-    before, challenge = _in_use(loops), secrets.token_bytes(DIGEST_BYTES)
+    before, challenge = _segments_sent(loops), secrets.token_bytes(DIGEST_BYTES)
     # Gloo has a connection for each interface, and chooses among them by the tag.
     interfaces = len([name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]) or 1
     for tag in range(interfaces):
         theirs = _swap(group, peer, challenge, tag)
     if not job_secret():
         return False
-    connections = [ends for ends in _in_use(loops) if ends not in before]
+    # If Gloo has connected all ranks at once, it has sent one greeting on some of the connections.
+    unused = {ends: count for ends, count in _segments_sent(loops).items() if before.get(ends, 0) <= 1}
+    connections = [ends for ends, count in unused.items() if count > before.get(ends, 0)]
     proofs = Proofs(job_secret(), (challenge, theirs), group.rank(), peer)
     are_seen = len(connections) >= interfaces
     sent = proofs.to_send(connections if are_seen else None)
@@ -145,15 +147,15 @@ def _swap(group: Any, peer: int, message: bytes, tag: int) -> bytes:
     return bytes(received)
 
 
-def _in_use(loops: Iterable[GlooLoop]) -> list[Ends]:
-    """The connections on which Gloo has sent something. A stranger who has only connected is no reason to refuse."""
-    found: list[Ends] = []
+def _segments_sent(loops: Iterable[GlooLoop]) -> dict[Ends, int]:
+    """The TCP segments with data that each connection has sent. A stranger who has only connected has got none."""
+    found: dict[Ends, int] = {}
     for connection in (connection for loop in loops for connection in loop.connections()):
         try:
             with connection.borrowed() as connected:
                 counters = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENTS_SENT.size)
-                if _SEGMENTS_SENT.unpack(counters)[0]:
-                    found.append([connected.getsockname()[:2], connected.getpeername()[:2]])
+                ends = connected.getsockname()[:2], connected.getpeername()[:2]
+                found[ends] = _SEGMENTS_SENT.unpack(counters)[0]
         except (OSError, struct.error):
             continue
     return found
