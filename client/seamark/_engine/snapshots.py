@@ -99,7 +99,7 @@ class Snapshots:
         self._position = position
         self._bell: Bell | None = None
         self._store: SharedStore | None = None
-        self._left_loops, self._longest = 0, max(CALM_VOTE_EVERY.read(), VOTE_EVERY)
+        self._closed_bells, self._longest = 0, max(CALM_VOTE_EVERY.read(), VOTE_EVERY)
         self.failed_step = self.last_step = self.voted_at = -1
         self.follower: weakref.ref[Follower] | None = None
         self.refusal = ""
@@ -162,11 +162,11 @@ class Snapshots:
             vote = step
         return max(step + 1, min(vote, self._plan.snapshot - LEAD, failed - 1, self._guard.next_step(step) - 1))
 
-    def leave_loop(self) -> None:
-        """Closes the bell, because the script may destroy the process group next. Another loop gets a new one."""
-        self._left_loops += 1
+    def close_bell(self) -> None:
+        """Closes the bell, if there is one. A later step without a vote gets a new one."""
+        self._closed_bells += 1
         if self._bell:
-            self._close_bell()
+            self._finalizer()
             self._bell = None
 
     def is_planned(self, step: int) -> bool:
@@ -195,12 +195,12 @@ class Snapshots:
 
     def _open_bell(self) -> Bell:
         if self._bell is None:
-            name = f"{self.memory.attempt}/{self._left_loops}"
+            name = f"{self.memory.attempt}/{self._closed_bells}"
             rounds = Rounds(name, self._rank, self._ranks, *self._store) if self._store else None
             # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
             with self._call.fence.atomic():
                 self._bell = Bell(rounds, self._position, math.inf if self._rank else 2 * self._longest)
-                self._close_bell = weakref.finalize(self, self._bell.close)
+                self._finalizer = weakref.finalize(self, self._bell.close)
         return self._bell
 
     def _is_needed(self, step: int) -> bool:

@@ -369,7 +369,8 @@ class TrainingRun:
         if self.probe:
             self.probe.cancel()
         if "snapshots" in vars(self):
-            self.snapshots.leave_loop()
+            # The script may destroy the process group next.
+            self.snapshots.close_bell()
         if not self.exits:
             end_at_sigterm()
 
@@ -593,6 +594,9 @@ class TrainingRun:
         state.concession = tuple(given) if (given := self._memory.budget.concession) != Concession() else ()
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
         is_hidden |= _is_in_doubt()
+        if vote.leaves:
+            # Each step has a vote from now on, and the store may end with the rank that exits.
+            self.snapshots.close_bell()
         if vote.leaves and not on_all_ranks(not _is_in_doubt()):
             cause = "Ctrl-C" if is_job_interrupted() else "an internal error"
             self._exit_at_sigterm(self.step, f"the last snapshot is from before {cause}")
