@@ -12,7 +12,7 @@ import statistics
 import sys
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -26,7 +26,6 @@ from harness.ports import free_port
 from harness.processes import Command, Job, SystemFailed
 from harness.summary import duration
 from harness.systems import TRAINING
-from seamark._storage.catalog import steps_in, trainings_in
 
 FIRST_STEPS = 4
 """The steps that count towards a start or a resume. The first snapshot is among them."""
@@ -45,7 +44,7 @@ ROWS = {
 
 
 class Reading(NamedTuple):
-    """What Seamark has added to a rank after a step. Bytes and votes count from the start of the process."""
+    """What Seamark has added to a rank after a step. The counts begin at the start of the process."""
 
     rank: int
     attempt: int
@@ -54,6 +53,7 @@ class Reading(NamedTuple):
     connections: int
     received: int
     votes: int
+    checkpoints: int
 
 
 class ProcessLog:
@@ -67,15 +67,14 @@ class ProcessLog:
         self._own: dict[str, list[int]] = {}
         self._store_port = 0
         self._received: dict[str, int] = {}
-        self._votes = 0
+        self._events = Counter[str]()
 
     def add(self, report: dict[str, Any]) -> Reading | None:
         """Takes in a report, and returns a reading if it is that of a step."""
         if report["event"] == "step":
             return self._reading(report)
-        if report["event"] == "vote":
-            self._votes += 1
-        else:
+        self._events[report["event"]] += 1
+        if report["event"] == "begin":
             self._own = report["connections"]
             self._store_port = report["store_port"]
         return None
@@ -93,7 +92,8 @@ class ProcessLog:
             at=step["at"],
             connections=len(step["connections"].keys() - self._own.keys()),
             received=sum(self._received.values()),
-            votes=self._votes,
+            votes=self._events["vote"],
+            checkpoints=self._events["checkpoint"],
         )
 
 
@@ -103,7 +103,6 @@ class MeteredJob:
     def __init__(self, directory: Path, ranks: int, per_host: int, save_every: str, deadline: float) -> None:
         self._ranks = ranks
         self._deadline = deadline
-        self._checkpoints = directory / "checkpoints"
         self._logs: dict[int, ProcessLog] = defaultdict(ProcessLog)
         self._readings: dict[tuple[int, int], list[Reading]] = {}
         self._reports: queue.SimpleQueue[bytes] = queue.SimpleQueue()
@@ -114,7 +113,7 @@ class MeteredJob:
         self._receiver = threading.Thread(target=self._receive, daemon=True)
         self._receiver.start()
         variables = {"BENCHMARK_METER": meter, "SEAMARK_SAVE_EVERY": save_every}
-        self.processes = Job(_commands(ranks, per_host, self._checkpoints, variables), directory)
+        self.processes = Job(_commands(ranks, per_host, directory / "checkpoints", variables), directory)
 
     def close(self) -> None:
         """Kills the job."""
@@ -146,15 +145,11 @@ class MeteredJob:
         self._wait("a vote", lambda: all(reading.votes >= wanted for reading in self.latest()))
         return self.latest()
 
-    def after_checkpoint(self) -> list[Reading]:
-        """Waits for the next complete checkpoint, and returns each rank's latest reading."""
-        known = self._saved_step()
-        self._wait("a checkpoint", lambda: self._saved_step() > known)
+    def after_checkpoints(self, count: int) -> list[Reading]:
+        """Waits until so many further checkpoints have begun, and returns each rank's latest reading."""
+        wanted = max(reading.checkpoints for reading in self.latest()) + count
+        self._wait("a checkpoint", lambda: all(reading.checkpoints >= wanted for reading in self.latest()))
         return self.latest()
-
-    def _saved_step(self) -> int:
-        trainings = trainings_in(str(self._checkpoints)) if self._checkpoints.exists() else []
-        return max((one.step for training in trainings for one in steps_in(training) if one.is_complete), default=-1)
 
     def _wait(self, what: str, condition: Callable[[], bool]) -> None:
         until = time.monotonic() + self._deadline
@@ -210,9 +205,9 @@ def measure(directory: Path, ranks: int, per_host: int, deadline: float) -> dict
     ]
     with closing(MeteredJob(directory / f"{ranks}b", ranks, per_host, SAVE_EVERY, deadline)) as job:
         job.after_first_steps()
-        saved = [job.after_checkpoint() for _ in range(CHECKPOINTS + 1)]
-    without_votes = [
-        (late.received - early.received) - (late.votes - early.votes) * vote
+        saved = job.after_checkpoints(1), job.after_checkpoints(CHECKPOINTS)
+    per_checkpoint = [
+        (late.received - early.received - (late.votes - early.votes) * vote) / (late.checkpoints - early.checkpoints)
         for early, late, vote in zip(saved[0], saved[-1], per_vote, strict=True)
     ]
     return {
@@ -223,7 +218,7 @@ def measure(directory: Path, ranks: int, per_host: int, deadline: float) -> dict
         ],
         "start": [reading.received for reading in started],
         "vote": [round(received) for received in per_vote],
-        "checkpoint": [round(received / CHECKPOINTS) for received in without_votes],
+        "checkpoint": [round(received) for received in per_checkpoint],
         "resume": [reading.received for reading in resumed],
     }
 

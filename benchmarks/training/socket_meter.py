@@ -1,4 +1,4 @@
-"""Reports a rank's TCP connections and votes to ``harness/size_ranks.py``, which adds them up.
+"""Reports a rank's TCP connections, votes and checkpoints to ``harness/size_ranks.py``, which adds them up.
 
 This module has no variables and writes no file, because snapshots would include both, and a resume restore them.
 """
@@ -14,6 +14,7 @@ import time
 from typing import Any, NamedTuple
 
 from seamark._engine.snapshots import Snapshots
+from seamark._storage.disk.disk_storage import DiskStorage
 
 TCP_INFO = struct.Struct("128xQ")
 """The beginning of ``struct tcp_info``, up to ``tcpi_bytes_received``."""
@@ -47,16 +48,21 @@ def _connection(descriptor: int) -> Connection:
 
 
 def begin() -> None:
-    """Reports the present connections as the script's own, and from now on each vote."""
+    """Reports the present connections as the script's own, and from now on each vote and checkpoint."""
     _report("begin", store_port=int(os.environ["MASTER_PORT"]), connections=connections())
-    vote = Snapshots._vote
+    _report_calls(Snapshots, "_vote", "vote")
+    _report_calls(DiskStorage, "_prepare", "checkpoint")
 
-    def reported_vote(*arguments: Any, **options: Any) -> Any:
-        result = vote(*arguments, **options)
-        _report("vote")
+
+def _report_calls(owner: type, method: str, event: str) -> None:
+    original = getattr(owner, method)
+
+    def reported(*arguments: Any, **options: Any) -> Any:
+        result = original(*arguments, **options)
+        _report(event)
         return result
 
-    Snapshots._vote = reported_vote
+    setattr(owner, method, reported)
 
 
 def report_step() -> None:
