@@ -227,7 +227,8 @@ class Snapshots:
         memory = self.memory
         if self.voting is None:
             memory.open(step)
-            self._store = shared_store() if self._ranks > 1 else None
+            if self._ranks > 1 and self._store is None:
+                self._store = shared_store()
             with self._call.fence.atomic():
                 self.voting = Background("seamark-snapshots")
         last, self.voted_at = self.last_vote(), step
