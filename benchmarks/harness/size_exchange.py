@@ -29,7 +29,7 @@ from seamark._base.rank_tree import (
     subtree_of,
 )
 from seamark._storage.host_plan import Need, room_for
-from seamark._storage.memory.retention import Version, Vote, holdings_of
+from seamark._storage.memory.retention import Version, Vote, restorable_among
 from seamark._storage.memory.sharing import RankHost, Replicas, TensorKey, added, receivers
 from seamark._torch.collectives import FIRST_BYTES
 
@@ -86,7 +86,7 @@ def _collectives(ranks: int) -> Iterator[tuple[str, list[Any], Exchange]]:
     yield "planning the memory", needs, Decision(lambda told: [plan(told)] * ranks)
 
     seen = [Runs.of([_held_on(rank // RANKS_PER_HOST, ranks)]) for rank in range(ranks)]
-    yield "finding the snapshots", seen, Decision(lambda told: [holdings_of(told, hosts)] * ranks)
+    yield "finding the snapshots", seen, Decision(lambda told: [restorable_among(told, hosts)] * ranks)
 
 
 def _held_on(host: int, ranks: int) -> tuple[tuple[Version, int], ...]:

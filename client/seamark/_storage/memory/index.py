@@ -26,7 +26,7 @@ from seamark._storage.inbox import HostInbox
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import Description, Entry, decode, fingerprints_of
 from seamark._storage.memory.packing import ALIGNMENT, LARGE_STATE
-from seamark._storage.memory.retention import Kept, Version, holdings_of
+from seamark._storage.memory.retention import Kept, Version, restorable_among
 from seamark._storage.memory.sharing import RankHost, own_host, transfers_for
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.group import barrier, decide, gather, own_rank
@@ -199,17 +199,17 @@ class SnapshotFinder:
         self.places: list[RankHost] = list(places)
         described = (slot.description for slot in slots if slot.description)
         seen = tuple(sorted((found.version, found.rank) for found in described))
-        self._holdings = decide(seen, lambda told: holdings_of(told, [other.host for other in self.places]))
+        self._restorable = decide(seen, lambda told: restorable_among(told, [other.host for other in self.places]))
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
 
     def newest(self, until: int) -> Version | None:
         """The newest version that seems complete, up to this step."""
-        return next((version for version in self._holdings.complete if version.step <= until), None)
+        return next((version for version in self._restorable.complete if version.step <= until), None)
 
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
         """Returns the latest version that all ranks can restore, and this rank's state for the current ``shards``."""
-        for version in self._holdings.complete:
+        for version in self._restorable.complete:
             on_host, self._has_received = OnHost(self._slots, version), False
             state = self._state(on_host, version, shards, template)
             if on_host.is_damaged:
@@ -330,7 +330,7 @@ class SnapshotIndex(SnapshotFinder):
 
         No rank may take a new snapshot before the next collective.
         """
-        kept = self._holdings.kept_after_fault(version)
+        kept = self._restorable.kept_after_fault(version)
         if self._rank == self._neighbours[0]:
             for slot in self._slots:
                 if slot.version and slot.version not in kept.versions():

@@ -175,15 +175,15 @@ def restorable(stored: Iterable[StoredSnapshot], copies: int = 1) -> list[Versio
     return sorted(whole, reverse=True)
 
 
-class Holdings(NamedTuple):
+class Restorable(NamedTuple):
     """The versions that have the snapshots of all ranks on one host at least, and on two. The newest come first."""
 
     complete: list[Version]
     mirrored: list[Version]
 
     @classmethod
-    def of(cls, stored: Collection[StoredSnapshot]) -> Holdings:
-        """Returns the holdings that these snapshots amount to."""
+    def of(cls, stored: Collection[StoredSnapshot]) -> Restorable:
+        """Returns the versions that these snapshots make up."""
         return cls(restorable(stored), restorable(stored, copies=2))
 
     def kept_after_fault(self, restored: Version | None) -> Kept:
@@ -193,8 +193,8 @@ class Holdings(NamedTuple):
         return Kept(confirmed=restored, mirrored=next((each for each in self.mirrored if each <= restored), None))
 
 
-def holdings_of(seen: Sequence[tuple[tuple[Version, int], ...]], hosts: Sequence[str]) -> Holdings:
-    """Returns the holdings, given the versions and ranks of the snapshots that each rank sees, and each rank's host."""
+def restorable_among(seen: Sequence[tuple[tuple[Version, int], ...]], hosts: Sequence[str]) -> Restorable:
+    """Returns what can be restored, given the versions and ranks of the snapshots that each rank sees, and its host."""
     # In a shared directory, all ranks see all files, and two hosts are enough to know.
     views = {id(view): view for view in seen}
     viewers: dict[int, set[str]] = defaultdict(set)
@@ -202,4 +202,4 @@ def holdings_of(seen: Sequence[tuple[tuple[Version, int], ...]], hosts: Sequence
         if len(viewers[id(view)]) < 2:
             viewers[id(view)].add(host)
     stored = [StoredSnapshot(*each, host) for key, view in views.items() for each in view for host in viewers[key]]
-    return Holdings.of(stored)
+    return Restorable.of(stored)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from seamark._storage.host_plan import FULL, MOST_SLOTS
-from seamark._storage.memory.retention import Holdings, Kept, StoredSnapshot, Version, Vote, restorable
+from seamark._storage.memory.retention import Kept, Restorable, StoredSnapshot, Version, Vote, restorable
 from seamark._storage.memory.sharing import receivers
 from support.proofs import seeds
 
@@ -76,7 +76,7 @@ class Job:
         self.begin(None, ())
 
     def begin(self, version: Version | None, history: tuple) -> None:
-        kept = Holdings.of(list(self.held())).kept_after_fault(version).within(self.most, mirrors=True)
+        kept = Restorable.of(list(self.held())).kept_after_fault(version).within(self.most, mirrors=True)
         self.promised_elsewhere = min(self.promised_elsewhere, kept.mirrored.step if kept.mirrored else 0)
         for slots in self.slots.values():
             slots[:] = [slot for slot in slots if slot[0] in kept.versions()]
