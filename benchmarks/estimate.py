@@ -19,8 +19,8 @@ from seamark._storage.memory.copying import gpu_piece_bytes
 from seamark._storage.memory.mirror import rest_after
 
 RANKS = 8
-HOOKS = 0.003
-"""Seconds in each step of 1 s, as `whole_run.py` has measured on a slow processor. They count in full."""
+HOOKS = 0.0002
+"""Seconds in each step of 1 s, as `whole_run.py` has measured. They count in full."""
 WIDTH, HIDDEN, KEYS, WORDS, LAYERS = 4096, 14336, 1024, 128256, 32
 """The shapes of Llama 3 8B."""
 PASSES_BEFORE_STEP, PASSES_BESIDE_STEP = 7, 9
