@@ -18,6 +18,7 @@ from seamark._engine.resume_check.comparison import Finding, compare, loss_of, v
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
+from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
@@ -70,6 +71,7 @@ class ResumeChecker:
         self._writer: Background[None] | None = None
         self._stops = STOP_IF_DIFFERENT in os.environ
         SUSPECTS.lost, STEPS.is_traced = (), True
+        forget_losses()
         if saved is not None or run.step:
             self._expect(saved or {})
         run.snapshots.follower = weakref.ref(self)
@@ -231,7 +233,8 @@ class ResumeChecker:
     def _finding(self, step: int) -> Finding:
         again = {each: self._records[each] for each in self._expected if each < step and each in self._records}
         finding = compare(self._first, again, self._resumed_from)
-        return finding._replace(why_not=self._why_not, lost=SUSPECTS.lost, possible=SUSPECTS.possible)
+        lost = (*known_losses(), *SUSPECTS.lost)
+        return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible)
 
     def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
         return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
