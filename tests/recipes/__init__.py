@@ -8,4 +8,6 @@ For a directory in use, ``in_use`` draws the choices and ``jobs_in_use`` runs th
 the training, on the ``disks`` of ``sites``. ``uploads`` searches what is stored, and ``ownership`` judges the notes.
 
 ``full_host`` draws a host with little memory or a slow disk, and ``probe`` has the script's side of its mocks.
+
+``wide_data`` draws samplers, iterators and other sources of batches, and ``inputs`` writes the files that they read.
 """

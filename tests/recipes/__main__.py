@@ -32,6 +32,7 @@ from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
 from recipes.trial import Verdict, checked_resumes, measured_rollbacks, reduced, try_recipe
+from recipes.wide_data import wide_data_of
 from support.checkout import CACHE
 from support.container import can_mock_containers
 
@@ -47,13 +48,28 @@ KEPT = CACHE / "recipes"
 )
 @click.option("--in-use", is_flag=True, help="As --outputs, and also draw what others do in the working directory.")
 @click.option("--full-host", is_flag=True, help="Train a large state, and draw the host's memory and disk.")
+@click.option("--wide-data", is_flag=True, help="Also draw samplers, iterators and files, and compare every batch.")
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
 @click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
 @click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
 @click.option("--jobs", type=click.IntRange(1, 32), default=4, show_default=True, help="Scripts that run at a time.")
-def main(words, cover, count, outputs, in_use, full_host, plain, reduces, without_daemons, visible_gpus, show, jobs):
+def main(
+    words,
+    cover,
+    count,
+    outputs,
+    in_use,
+    full_host,
+    wide_data,
+    plain,
+    reduces,
+    without_daemons,
+    visible_gpus,
+    show,
+    jobs,
+):
     """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
 
     \b
@@ -61,6 +77,7 @@ def main(words, cover, count, outputs, in_use, full_host, plain, reduces, withou
       scripts/test-recipes.sh 50000 --count 100 --outputs    with gzip, SQLite and so on, and on empty machines
       scripts/test-recipes.sh 50000 --count 100 --in-use     beside edits, a second run, secrets and so on
       scripts/test-recipes.sh 50000 --count 100 --full-host  with little memory, a slow disk or a late peak
+      scripts/test-recipes.sh 50000 --count 100 --wide-data  with own samplers, prefetchers, open files and so on
       scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
       scripts/test-recipes.sh 17 trainer=no rollback=short   the script that the seed had in release 0.5.0
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
@@ -86,6 +103,8 @@ def main(words, cover, count, outputs, in_use, full_host, plain, reduces, withou
     if full_host:
         off = {} if can_peak else {"peak": "no"}
         chosen = {seed: full_host_of(seed, **each | off) for seed, each in chosen.items()}
+    if wide_data and not plain:
+        chosen = {seed: wide_data_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}
     if not recipes:

@@ -144,16 +144,37 @@ _FULL_HOST = {
 }
 FULL_HOST = {name: values.split() for name, values in _FULL_HOST.items()}
 """The choices that only full_host.py draws. Each makes the state large, and ``room`` is in copies of that."""
+_OF_LOADERS = "usual sampler random_sampler batch_sampler augmented stream endless_stream file_stream memmap_dataset"
+_WITHOUT_LOADER = "endless_generator file_generator memmap_shards memmap_windows text_file binary_file"
+_WIDE_DATA = {
+    "compares_batches": "no yes",
+    "source": f"{_OF_LOADERS} {_WITHOUT_LOADER}",
+    "reading": "iteration readline read",
+    "iterator": "no before_loop epoch_before kept",
+    "prefetch": "no class_1 class_2 generator_1 generator_2",
+    "loader_generator": "no yes",
+    "evaluation_data": "no loader sampler augmented kept",
+    "randomness": "global_torch global_numpy global_random torch numpy random_state random",
+}
+WIDE_DATA = {name: values.split() for name, values in _WIDE_DATA.items()}
+"""The choices that only wide_data.py draws. ``randomness`` is the generator of the script's own samplers and data."""
+_WIDE_DATA_OF_TRAINERS = WIDE_DATA | {
+    "source": _OF_LOADERS.split(),
+    "evaluation_data": ["no", "loader", "sampler", "augmented"],
+    **{name: WIDE_DATA[name][:1] for name in ("reading", "iterator", "prefetch")},
+}
 PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
 """What the writers of a format need beyond the extra ``dev``."""
 _OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS | IN_USE | FULL_HOST
-CHOICES = _OF_ALL_TRAINERS | {
+_OF_TABLES = {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
 }
+CHOICES = _OF_ALL_TRAINERS | _OF_TABLES | WIDE_DATA
 """The first value of each choice is the plainest."""
 PLAIN = {name: values[0] for name, values in CHOICES.items()}
 
+_FILES = ("text_file", "binary_file")
 _NO_CLOSURE = "scaler accumulation optimizers"
 _CONFLICTS = {
     "closure": _NO_CLOSURE,
@@ -188,6 +209,14 @@ _CONFLICTS = {
     "killed_write": "save_every=default machines=bucket",
     # There is one mock container, and it would count the memory of simulated GPUs.
     "peak": "hosts device",
+    "source": "data",
+    **{f"source={source}": "workers loader_generator" for source in _WITHOUT_LOADER.split()},
+    "reading": " ".join(["prefetch", *(f"source={each}" for each in WIDE_DATA["source"] if each not in _FILES)]),
+    # These have a method that returns a batch.
+    "iterator": "source=memmap_shards source=memmap_windows",
+    "prefetch": "source=memmap_shards source=memmap_windows",
+    "loader_generator": "data=generator data=endless",
+    "evaluation_data": "evaluation=no",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -206,6 +235,8 @@ CONFLICTS = {
 
 
 def _is_known(trainer: str, name: str, value: str) -> bool:
+    if name in WIDE_DATA:
+        return trainer == "no" or value in _WIDE_DATA_OF_TRAINERS[name]
     return name in _OF_ALL_TRAINERS or value in TABLES[trainer].get(name, [PLAIN[name]])
 
 
@@ -251,6 +282,10 @@ def is_full_host(recipe: Recipe) -> bool:
     return any(recipe[name] != PLAIN[name] for name in FULL_HOST)
 
 
+def has_wide_data(recipe: Recipe) -> bool:
+    return any(recipe[name] != PLAIN[name] for name in WIDE_DATA)
+
+
 def packages_for(recipe: Recipe) -> set[str]:
     return {package for kind, package in PACKAGES.items() if any(kind in writer for writer in writers_in(recipe))}
 
@@ -269,7 +304,7 @@ def described(recipe: Recipe) -> str:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    left_out = {"second_optimizer", *OUTPUTS, *IN_USE, *FULL_HOST}
+    left_out = {"second_optimizer", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA}
     chosen = [each for each in chosen if each[0] not in left_out]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 

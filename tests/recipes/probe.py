@@ -161,6 +161,12 @@ def visit(line):
     _append("lines", f"{line} {_updates()}\n")
 
 
+def batch(inputs, *place):
+    """Notes a batch that the model gets, at a place such as "training", the epoch and the index."""
+    checksum = zlib.crc32(inputs.detach().cpu().numpy().tobytes())
+    _append("batches", f"{' '.join(map(str, place))} {checksum:08x}\n")
+
+
 def fail(number, kind, *, rank, visit):
     """Causes a failure when a rank gets here for the given time, counted over all its processes."""
     if rank != RANK or _append(f"visits-{number}", ".") != visit:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import jinja2
 
-from recipes.choices import SCHEDULERS, Recipe, is_full_host
+from recipes.choices import SCHEDULERS, Recipe, has_wide_data, is_full_host
+from recipes.inputs import LINE_LENGTH, epoch_length
 from recipes.made_up_secrets import PEM_BODY
 
 TEMPLATES = jinja2.Environment(
@@ -17,7 +18,8 @@ TEMPLATES = jinja2.Environment(
     line_statement_prefix="%",
     undefined=jinja2.StrictUndefined,
 )
-WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"}
+_OF_LOADERS = {"Mixer", "Buckets", "Augmented", "RandomRows", "FileRows", "MappedRows", "parse", "open_shard"}
+WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"} | _OF_LOADERS
 """This code may be compiled, run in a thread or in a loader's worker, or be called for a snapshot."""
 
 
@@ -27,6 +29,7 @@ def script_of(recipe: Recipe) -> str:
     if recipe["rollback"] == "long":
         arguments = arguments.replace("total_steps=150", "total_steps=300")
     template = TEMPLATES.get_template(f"{values['trainer'] or 'loop'}.py.jinja")
+    values |= {"is_wide": has_wide_data(recipe), "epoch_length": epoch_length(recipe), "line_length": LINE_LENGTH}
     text = template.render(values, scheduler_arguments=arguments, pem_body=PEM_BODY, is_large=is_full_host(recipe))
     text = text.replace("$", "self." if recipe["structure"] == "class" else "")
     lines = "".join(f"{line}\n" for line in text.splitlines() if line.strip())

@@ -15,12 +15,14 @@ from typing import NamedTuple
 from recipes import full_host, machines, probe
 from recipes.choices import PLAIN, Recipe, is_full_host, is_valid, writers_in
 from recipes.in_use import is_in_use
+from recipes.inputs import write_inputs
 from recipes.jobs_in_use import JobsInUse
 from recipes.ownership import Ownership, is_about_ownership
 from recipes.rollbacks import Rollback, rollbacks
 from recipes.runners import PREEMPTED, VANISHED, Runners, ranks_of
 from recipes.script import script_of, statements, with_calls
 from recipes.trees import comparable, is_named, tree_of, unnamed
+from recipes.wide_data import other_batches
 
 APPENDED = ("csv", "jsonl", "tensorboard")
 OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-\d\b")
@@ -146,6 +148,7 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
         (home / name).mkdir(parents=True)
     if recipe["machines"] != "same":
         (home / "inputs/notes.txt").write_text("Each machine has this file, and no run writes it.\n")
+    write_inputs(home / "inputs", recipe)
     shutil.copytree(home / "inputs", home / "work")
     shutil.copy(probe.__file__, home / "site-packages")
     if recipe["place"] == "package":
@@ -240,6 +243,11 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
 
 
 def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[str]) -> Iterator[Verdict]:
+    for rank in range(ranks_of(recipe)):
+        wanted, found = (_records(home, f"batches-{rank}") for home in (plain, job))
+        # An unseeded job that starts over has had another split before.
+        if text := other_batches(wanted, found, allows_further=recipe["split"] == "unseeded"):
+            yield Verdict("other batches", f"rank {rank}: {text}")
     wanted, found = _results(plain), _results(job)
     if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
         yield Verdict("other result", f"{names[0]} and {len(names) - 1} more")
