@@ -103,7 +103,9 @@ def main(
     if full_host:
         off = {} if can_peak else {"peak": "no"}
         chosen = {seed: full_host_of(seed, **each | off) for seed, each in chosen.items()}
-    if wide_data and not plain:
+    if wide_data and plain:
+        chosen = {seed: {"compares_batches": "yes"} | each for seed, each in chosen.items()}
+    elif wide_data:
         chosen = {seed: wide_data_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}

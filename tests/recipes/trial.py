@@ -245,8 +245,9 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
 def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[str]) -> Iterator[Verdict]:
     for rank in range(ranks_of(recipe)):
         wanted, found = (_records(home, f"batches-{rank}") for home in (plain, job))
-        # An unseeded job that starts over has had another split before.
-        if text := other_batches(wanted, found, allows_further=recipe["split"] == "unseeded"):
+        # An unseeded job that starts over with another seed has had another split before.
+        had_other_split = recipe["split"] == "unseeded" and len(set(_records(job, f"seeds-{rank}"))) > 1
+        if text := other_batches(wanted, found, allows_further=had_other_split):
             yield Verdict("other batches", f"rank {rank}: {text}")
     wanted, found = _results(plain), _results(job)
     if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
