@@ -51,6 +51,10 @@ LIMITS = {
         lambda recipe: recipe["checkpoints"] == "resumed" and machines.vanishes(recipe) and is_in_use(recipe),
         "resuming from the trainer's checkpoint",
     ),
+    "a wrapper that the loop makes anew takes the items of a generator that it keeps": Limit(
+        lambda recipe: recipe["source"].endswith("generator") and recipe["prefetch"] != "no",
+        "because a wrapper that the loop makes anew takes its items",
+    ),
 }
 
 

@@ -53,6 +53,11 @@ LEAVE_OUT = _declare(
     "SEAMARK_LEAVE_OUT", Text(), "",
     "Variables that are neither saved nor restored, separated by commas.",
     "train/state.md#leave-variables-out")
+MAX_REPLAY: JobSetting[float | None] = _declare(
+    "SEAMARK_MAX_REPLAY", Duration(allows_zero=True), None,
+    "The time that a resume may spend on loading a stream's earlier batches again. A stream that would need longer "
+    "continues with fresh batches, which can change the result.",
+    "train/state.md#streams", "`none`")
 MIRROR_EVERY: JobSetting[float | None] = _declare(
     "SEAMARK_MIRROR_EVERY", INTERVAL, None,
     "The minimum time between copies of a snapshot to another host.",

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Sampler
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state import megatron
@@ -23,6 +23,7 @@ from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
 from seamark._state.loaders import endless
 from seamark._state.loaders.batches import Epoch
+from seamark._state.loaders.orders import note_first_orders
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
@@ -117,6 +118,8 @@ class TrackedState(LoopState):
         """Adds the script's changed variables to all later snapshots. Call it before the first update."""
         state, self.variables = self.state, variables
         variables.has_whole_data_sets = endless.has_data_set_in_process
+        for _, loader in variables.baseline.things((DataLoader, Sampler)):
+            note_first_orders(loader)
         # The script may have named a model without its wrapper.
         found = variables.baseline.things((nn.Module, torch.optim.Optimizer))
         state.megatron = megatron.MegatronModels([thing for _, thing in found])

@@ -52,6 +52,10 @@ def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_ki
     iterate, make_iterator = DataLoader.__iter__, DataLoader._get_iterator
 
     def get_iterator(loader: Any) -> Any:
+        if (reused := vars(_beginning).pop("reused", None)) is not None:
+            vars(reused).clear()
+            type(reused).__init__(reused, loader)
+            return reused
         is_direct = getattr(_beginning, "loader", None) is None and is_endless(loader)
         return begin(loader, make_iterator) if is_direct else make_iterator(loader)
 
@@ -106,6 +110,27 @@ def begin_pass(loader: Any, iterate: Callable[[Any], Any], watcher: Watcher, see
         return iterate(loader)
     finally:
         _beginning.loader = before
+
+
+def begin_again(iterator: Any, loader: Any) -> None:
+    """Begins a new pass over ``loader`` in the object ``iterator``, so that whatever refers to it gets that pass."""
+    if isinstance(iterator, _MultiProcessingDataLoaderIter):
+        iterator._shutdown_workers()
+    if persistent_iterator(loader) is iterator:
+        loader._iterator = None
+    _beginning.reused = iterator
+    try:
+        DataLoader.__iter__(loader)
+    finally:
+        vars(_beginning).pop("reused", None)
+
+
+def exhaust(iterator: Any) -> None:
+    """Ends the pass of an iterator without persistent workers, and loads nothing."""
+    iterator._sampler_iter = iter(())
+    if isinstance(iterator, _MultiProcessingDataLoaderIter):
+        iterator._shutdown_workers()
+        iterator._rcvd_idx = iterator._send_idx
 
 
 def is_endless(loader: Any) -> bool:

@@ -1,145 +1,48 @@
-"""The iterators from which a script takes its batches by ``next()``, and their positions."""
+"""The iterators that a script keeps in its variables, and their positions.
+
+An iterator is saved as how it began and how many items it has yielded. A DataLoader's iterator knows both, whatever
+code makes and advances it. For any other one, the script's calls of ``iter()`` and ``next()`` are counted, and
+the items that its loops take (``lent``).
+"""
 
 from __future__ import annotations
 
 import builtins
-import contextlib
 import functools
-import gc
+import inspect
 import sys
 import weakref
-from collections.abc import Callable, Iterator, MappingView
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from seamark._auto.loops.container_iterators import ITERATORS, is_container, source_and_position
-from seamark._state.loaders.batches import Epoch
-from seamark._state.loaders.passes import Passes, taking_passes
+from seamark._auto.loops.followed import FollowedIterator, is_stateful_loader
+from seamark._auto.loops.generator_calls import arguments_of, call_of, is_same_function
+from seamark._auto.loops.lent import name_uncounted, started_generators_in
+from seamark._state.loaders import replay
+from seamark._state.loaders.passes import REMEMBERED, Pass, taking_passes
+from seamark._state.loaders.process_loaders import keep_workers
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
-from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of, restarts_at_iter
-from seamark._torch.data_loader import is_endless, persistent_iterator
-from seamark._torch.group import own_rank
+from seamark._state.variables.kinds import SCALARS, Kind, kind_of, restarts_at_iter
+from seamark._torch.data_loader import exhaust, watcher_of
 from seamark._worker.activity.steps import STEPS
+
+IsOld = Callable[[Any], object]
 
 MOST_ITERATORS = 64
 """The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
 BUSY = 64
 """The number of items per step beyond which an iterator's items are only counted."""
-
-
-class _Weak:
-    """A weak proxy for an iterator, so that its workers shut down when the script drops it."""
-
-    def __init__(self, iterator: Any, when_freed: Callable[[Any], object]) -> None:
-        self.get: Callable[[], Any] = lambda: iterator
-        with contextlib.suppress(TypeError):
-            self.get = weakref.ref(iterator, when_freed)
-
-    def __iter__(self) -> _Weak:
-        return self
-
-    def __next__(self) -> Any:
-        return next(self.get())
-
-
-class _Items(Epoch[Any]):
-    def _new_passes(self) -> Passes:
-        return Passes(is_in_snapshots=False)
-
-
-class _Followed:
-    """A tracked iterator and its position. ``source`` is the iterable that it was created from, or None.
-
-    ``restarts`` is for a pass that begins with ``iter()`` of the iterator itself. Its position has the epoch 1.
-    """
-
-    def __init__(self, source: Any, followed: dict[int, _Followed], *, restarts: bool = False) -> None:
-        self._source: Callable[[], Any] = lambda: source
-        self._followed, self._restarts = followed, restarts
-        self.items = _Items(self, int(restarts), own_rank(), "next()")
-        self.iterator: _Weak | None = None
-        self.held: Any = None
-        """A strong reference to the iterator, kept until it is handed to the script."""
-        self.step, self.in_step, self.is_exhausted = 0, 0, False
-
-    @property
-    def source(self) -> Any:
-        return self._source()
-
-    def position(self) -> Position:
-        """Returns the iterator's position.
-
-        The item digests of an exhausted iterator are dropped, because it only has to reach its end again on resume.
-        So are those of an epoch of an endless loader, whose one pass is saved and restored separately.
-        """
-        found = self.items.position()
-        if self.is_exhausted or (issubclass(type(self.source), DataLoader) and is_endless(self.source)):
-            return found._replace(digests={}, passes=found.passes and (found.passes[0], {}))
-        return found
-
-    def __iter__(self) -> Iterator[Any]:
-        if (source := self.source) is not None:
-            self.take_on(iterator := iter(source))
-            if issubclass(type(source), DataLoader) and persistent_iterator(source) is iterator:
-                # Through its loader, this entry would keep the iterator and its workers alive for good.
-                settings = {name: None if value is iterator else value for name, value in vars(source).items()}
-                self._source = functools.partial(_loader_or_copy, weakref.ref(source), type(source), settings)
-            elif type(source).__weakrefoffset__ and any(each is source for each in gc.get_referents(iterator)):
-                # The iterator keeps its source alive until it is exhausted, and no longer.
-                self._source = weakref.ref(source, self._note_released_source)
-            elif isinstance(source, MappingView) and not type(source).__weakrefoffset__:
-                # The view of an OrderedDict would keep that alive, and no snapshot can contain it.
-                self._source = lambda: None
-        elif self._restarts:
-            iter(self.value)
-        assert self.iterator is not None
-        return self.iterator
-
-    def take_on(self, iterator: Any) -> None:
-        key = id(iterator)
-
-        def forget(reference: object) -> None:
-            entry = self._followed.pop(key, None)
-            # After a second try to fast-forward, the entry has another iterator.
-            if entry and entry.iterator and entry.iterator.get is reference:
-                entry.close()
-
-        self.iterator = _Weak(iterator, forget)
-        self.held, self._followed[key] = iterator, self
-
-    def _note_released_source(self, _: object) -> None:
-        self._source, self.is_exhausted = tuple, True
-
-    def close(self) -> None:
-        """Releases the source and the iterator. This entry is in a reference cycle, and so is freed much later."""
-        self._source, self.iterator = lambda: None, None
-        self.items.close()
-
-    @property
-    def can_begin_again(self) -> bool:
-        # A wrapper may communicate when it begins, and the other ranks would not know of a second try.
-        return issubclass(type(self.source), DataLoader)
-
-    @property
-    def value(self) -> Any:
-        return self.iterator and self.iterator.get()
-
-
-def _loader_or_copy(loader: weakref.ref[Any], kind: type, attributes: dict[str, Any]) -> Any:
-    """Returns a DataLoader, or an equal one if the script has dropped it and kept only its iterator."""
-    if (found := loader()) is None:
-        found = object.__new__(kind)
-        attributes_of(found).update(attributes)
-    return found
+QUICK_BYTES = 1 << 20
+"""The size of a pass's beginning above which only whole snapshots have its position."""
 
 
 class ScriptIterators:
     """Tracks the iterators that the script uses in this process. Implements ``Iterators`` for ``Variables``."""
 
     def __init__(self) -> None:
-        self._followed: dict[int, _Followed] = {}
+        self._followed: dict[int, FollowedIterator] = {}
         self._of_containers: set[int] = set()
         """The ids of the iterators that ``iter`` has made of built-in containers. Some may have been freed since."""
 
@@ -150,7 +53,11 @@ class ScriptIterators:
         if followed is None and id(first) in self._of_containers and type(first) in ITERATORS:
             return function(*arguments)
         # What an iterable does to give a batch is a part of that iterable's position.
-        if taking_passes() is not None or type(first) in SCALARS or not (followed or self._has_room()):
+        if taking_passes() is not None:
+            if followed and function is builtins.next and followed.items.taken:
+                followed.is_miscounted = True
+            return function(*arguments)
+        if type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
         if function is builtins.iter and not others and is_container(first):
             self._of_containers.add(id(iterator := iter(first)))
@@ -160,7 +67,7 @@ class ScriptIterators:
             return first
         if function is builtins.iter and not others and not isinstance(first, Iterator):
             self._drop_unused()
-            made = _Followed(first, self._followed)
+            made = FollowedIterator(first, self._followed)
             made.items.iterator()
             iterator, made.held = made.held, None
             if kind_of(iterator) is not Kind.ITERATOR:
@@ -187,10 +94,28 @@ class ScriptIterators:
         followed.items.count(followed.items.taken + 1)
         return item
 
-    def _follow(self, iterator: Any, *, restarts: bool = False) -> _Followed:
-        followed = _Followed(None, self._followed, restarts=restarts)
+    def to_lend(self, iterator: Any, *, is_old: bool) -> FollowedIterator | None:
+        """Returns the entry of an iterator whose items a loop is about to take, if that iterator outlives the loop."""
+        followed = self._followed.get(id(iterator))
+        if followed and (is_old or followed.items.taken):
+            return followed
+        return self._follow(iterator) if is_old and self._has_room() else None
+
+    def call_in_setup(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Like `call`, outside of all loops. A restart repeats that code, so only a stateful loader is noted."""
+        result = function(*arguments)
+        if function is builtins.iter and is_stateful_loader(arguments[0]) and self._has_room():
+            followed = FollowedIterator(arguments[0], self._followed)
+            followed.take_on(result)
+            followed.held = None
+            followed.count_anew()
+        return result
+
+    def _follow(self, iterator: Any, *, restarts: bool = False) -> FollowedIterator:
+        followed = FollowedIterator(None, self._followed, restarts=restarts)
         followed.take_on(iterator)
-        followed.held = None
+        followed.held, followed.call = None, call_of(iterator)
+        followed.inner = list(map(weakref.ref, started_generators_in(iterator)))
         return followed
 
     def _has_room(self) -> bool:
@@ -211,30 +136,162 @@ class ScriptIterators:
         self._drop_unused()
         return self._followed.keys() | self._of_containers
 
-    def position_of(self, iterator: Any) -> tuple[Any, Any] | None:
+    def position_of(self, iterator: Any, is_old: IsOld) -> tuple[Any, Any] | None:
         """Returns the source and the position of a tracked iterator. See ``Iterators``."""
-        if followed := self._followed.get(id(iterator)):
-            return followed.source, tuple(followed.position())
-        found = source_and_position(iterator) if id(iterator) in self._of_containers else None
-        return found and (found[0], tuple(found[1]))
+        followed = self._followed.get(id(iterator))
+        if found := watcher_of(iterator):
+            if found.is_in_snapshots:
+                return None
+            source = self._source_of_pass(iterator, found, is_old)
+            if followed and followed.items.has_counted(found):
+                return source, tuple(followed.position())
+            if followed:
+                followed.count_anew()
+            return source, tuple(_position_of_pass(found))
+        if followed:
+            _check_count(followed, is_old)
+            return None if followed.is_miscounted else (self._source_of(followed, is_old), tuple(followed.position()))
+        if unstarted := self._unstarted(iterator, is_old):
+            return unstarted
+        container = source_and_position(iterator) if id(iterator) in self._of_containers else None
+        return container and (container[0], tuple(container[1]))
+
+    def _source_of(self, followed: FollowedIterator, is_old: IsOld) -> Any:
+        """Returns what to save as the source of an iterator, or None if a new process has to use its own iterator."""
+        if followed.call and not is_old(followed.value) and self._can_repeat(followed.call, is_old):
+            return followed.call
+        # A new process has such a loader in its own entry, even if no variable refers to it.
+        is_hidden = is_stateful_loader(followed.source) and not _has_old_dataset(followed.source, is_old)
+        return None if is_hidden else followed.source
+
+    def _unstarted(self, iterator: Any, is_old: IsOld) -> tuple[Any, Any] | None:
+        """Returns the source and the position of a generator that the loop has made and not started, if it can."""
+        call = None if is_old(iterator) else call_of(iterator)
+        return (call, tuple(Position())) if call and self._can_repeat(call, is_old) else None
+
+    def _can_repeat(self, call: functools.partial[Any], is_old: IsOld) -> bool:
+        """Whether a snapshot can have the arguments of a call without growing, and without losing any of them."""
+
+        def is_saved(argument: Any) -> bool:
+            if type(argument) in SCALARS or is_old(argument):
+                return True
+            found = self.quick_position_of(argument, is_old)
+            return found is not None and found[0] is not None
+
+        return all(map(is_saved, arguments_of(call)))
+
+    def quick_position_of(self, iterator: Any, is_old: IsOld) -> tuple[Any, Any] | None:
+        """Like `position_of`, for an iterator that is quick to save and to restore. See ``Iterators``."""
+        if (found := watcher_of(iterator)) is None:
+            return self._unstarted(iterator, is_old)
+        if found.is_in_snapshots or found.has_ended:
+            return None
+        if not found.can_skip and found.handed > REMEMBERED:
+            return None
+        source, passes = self._source_of_pass(iterator, found, is_old), found.packed_alone()
+        is_quick = len(passes[1][0]["begin"]) <= QUICK_BYTES
+        return (source, tuple(Position(passes=passes))) if is_quick else None
+
+    def _source_of_pass(self, iterator: Any, found: Pass, is_old: IsOld) -> Any:
+        """Returns the loader to save with an iterator, or None if a new process can use its own iterator."""
+        if is_old(iterator):
+            return None
+        followed = self._followed.get(id(iterator))
+        if followed and followed.source is not None:
+            return followed.source
+        # Any other loader may have a dataset that is too large to save.
+        return found.loader if _has_old_dataset(found.loader, is_old) else None
+
+    def is_made_again(self, iterator: Any) -> bool:
+        """Whether `go_to` makes another iterator from the source of this one. See ``Iterators``."""
+        followed = self._followed.get(id(iterator))
+        return watcher_of(iterator) is None and (followed is None or followed.source is not None)
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """Returns an iterator fast-forwarded to ``position``, or ``MISSING`` if there is none. See ``Iterators``."""
-        followed, saved = self._followed.get(id(present)), Position(*position)
-        if source is MISSING or source is None:
-            source = (self.position_of(present) or [None])[0]
-        if source is not None:
-            followed = _Followed(source, self._followed)
-        elif present is MISSING or not isinstance(present, Iterator):
-            return MISSING
-        elif restarts_at_iter(present) and saved.epoch:
-            followed = self._follow(present, restarts=True)
-        followed = followed or self._follow(present)
+        saved, found = Position(*position), watcher_of(present)
+        source = None if source is MISSING else source
+        if type(source) is functools.partial:
+            # Code that has run again may have made the generator already, and passed it on.
+            is_made = saved.taken and is_same_function(present, source)
+            present, source = present if is_made else source(), None
+            if not saved.taken:
+                return present
+        own_pass = _only_pass(saved)
+        if found and own_pass and (source is None or source is found.loader):
+            if own_pass["has ended"] and not found.is_persistent:
+                exhaust(present)
+                return _arrived(present, own_pass)
+            if found.has_begun_like(own_pass) and found.handed == own_pass["handed before"] + saved.taken:
+                return _arrived(present, own_pass)
+            followed = self._followed.get(id(present)) or self._follow(present)
+            followed.count_anew()
+        elif (ready := self._ready_for(present, source, saved)) is not None:
+            followed = ready
+        else:
+            return present if isinstance(present, Iterator) else MISSING
+        is_of_container = is_container(followed.source)
         followed.items.go_before_last(saved, bool)
         followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()
+        followed.items.keep_workers()
         iterator, followed.held = followed.value, None
-        if is_container(source):
+        if is_of_container:
             self._followed.pop(id(iterator)).close()
             self._of_containers.add(id(iterator))
-        return iterator
+        return _arrived(iterator, own_pass) if own_pass and watcher_of(iterator) else iterator
+
+    def _ready_for(self, present: Any, source: Any, saved: Position) -> FollowedIterator | None:
+        """Returns the entry with which to reach ``saved``, or None if ``present`` can't be moved or need not be."""
+        followed = self._followed.get(id(present))
+        is_started = inspect.isgenerator(present) and inspect.getgeneratorstate(present) != inspect.GEN_CREATED
+        # A loop may have fast-forwarded it, or the script has not used it since its setup.
+        if followed and followed.items.is_at(saved) and (is_started or not saved.random_numbers):
+            followed.items.keep_workers()
+            return None
+        if source is None and followed:
+            source = followed.source
+        elif source is None and id(present) in self._of_containers:
+            source = (source_and_position(present) or [None])[0]
+        if source is not None:
+            return FollowedIterator(source, self._followed)
+        if present is MISSING or not isinstance(present, Iterator):
+            return None
+        if restarts_at_iter(present) and saved.epoch:
+            return self._follow(present, restarts=True)
+        return followed or self._follow(present)
+
+
+def _check_count(followed: FollowedIterator, is_old: IsOld) -> None:
+    """Warns of the setup's generators that have yielded items to an iterator which the loop has made."""
+    if not is_old(followed.value):
+        name_uncounted(inner() for inner in followed.inner if is_old(inner()))
+    elif followed.is_miscounted:
+        name_uncounted([followed.value])
+
+
+def _has_old_dataset(loader: Any, is_old: IsOld) -> bool:
+    return loader is not None and bool(is_old(loader) or is_old(loader.dataset))
+
+
+def _position_of_pass(found: Pass) -> Position:
+    """Returns the position of a DataLoader's iterator whose items were not all taken by the script's ``next()``."""
+    seconds = 0.0 if found.can_skip else found.busy_seconds
+    replay.announce(found.name, seconds, can_start_over=True)
+    return Position(passes=found.packed_alone(), replay_seconds=seconds)
+
+
+def _only_pass(position: Position) -> dict[str, Any] | None:
+    """Returns the pass of a position that has only one, unless an earlier release has saved it."""
+    count, passes = position.passes or (0, {})
+    return passes[0] if count == 1 and "handed before" in passes.get(0, ()) else None
+
+
+def _arrived(iterator: Any, saved: dict[str, Any]) -> Any:
+    """Finishes the restore of a DataLoader's iterator, and returns it."""
+    found = watcher_of(iterator)
+    # A sampler may draw once more at its end.
+    if saved["has ended"] and not found.has_ended:
+        next(iterator, None)
+    keep_workers(found.loader)
+    return iterator

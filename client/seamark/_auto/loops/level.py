@@ -6,10 +6,11 @@ import contextlib
 import io
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 
+from seamark._auto.loops.lent import Loans
 from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
 from seamark._state.encoding import NotCopied, from_bytes, to_bytes
@@ -32,15 +33,19 @@ class Source:
         evaluate: returns the result of the expression.
         value: the result of the expression, once evaluated.
         first_number: the start of ``value``, if it is a range.
+        loans: the iterators in ``value`` that outlive the loop.
     """
 
     def __init__(self) -> None:
         self.evaluate: Callable[[], Any] = tuple
         self._is_fresh = False
         self.first_number: int | None = None
+        self.loans = Loans()
 
     def prepare(self) -> None:
         """Evaluates the loop's iterable expression for the next pass."""
+        if self.loans.is_wanted is not None:
+            self.loans.clear()
         value = self.evaluate()
         # A progress bar has the range as its attribute.
         numbers = value if type(value) is range else attributes_of(value).get("iterable")
@@ -82,6 +87,18 @@ class _LoopItems(Epoch[Any]):
         with self._passes.taking():
             yield
         self._position = self._position._replace(random_numbers=states)
+
+    @property
+    def _loans(self) -> Loans:
+        return cast(Source, self._loader).loans
+
+    def position(self) -> Position:
+        """Returns the position. Fast-forwarding repeats only the last item of a borrowed iterator."""
+        found = super().position()
+        return found._replace(digests={}) if self._loans else found
+
+    def _loading_seconds(self) -> float:
+        return 0.0 if self._loans else super()._loading_seconds()
 
 
 class Level:
@@ -134,6 +151,7 @@ class Level:
     def close(self) -> None:
         """Releases the iterable, its iterator and the script's frame. Call it when the loop exits."""
         self.items.close()
+        self.source.loans.clear()
         self.source.evaluate, self.start = tuple, None
         vars(self.source).pop("value", None)
 
@@ -171,7 +189,7 @@ class Level:
             "entry": self.entry,
             "top": self.top,
             "ended": list(self.ended),
-        }
+        } | ({"loans": self.source.loans.packed()} if self.source.loans else {})
 
     def packed_at_end(self, final: dict[str, Any] | None) -> bytes:
         """The saved state of a loop that has ended. A new process repeats its last iteration.
@@ -196,6 +214,7 @@ class Level:
     def go_to(self, saved: Saved, later_state: Callable[[], object]) -> list[Any]:
         """Skips the completed iterations, and returns the saved iteration's item like ``Epoch.go_before_last``."""
         self.source.first_number, position = saved["first number"], Position(*saved["position"])
+        self.source.loans.expect(saved.get("loans", []))
         has_other_ranks = position.passes and position.division[0] != world_size()
         if position.states or has_other_ranks:
             self.source.prepare()
@@ -203,4 +222,6 @@ class Level:
             position = unpacked_position(saved["position"], self.source, repeats=1, call=f"the loop at {self.site}")
         # What the iterable prints about these turns, the first process has printed already.
         with contextlib.redirect_stdout(io.StringIO()):
-            return self.items.go_before_last(position, on_all_ranks, later_state)
+            last = self.items.go_before_last(position, on_all_ranks, later_state)
+        self.source.loans.expect(None)
+        return last

@@ -7,6 +7,7 @@ hook behaves like the script's original code.
 from __future__ import annotations
 
 import functools
+import itertools
 import operator
 import os
 import sys
@@ -14,7 +15,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from itertools import repeat as repeat
-from types import ModuleType, SimpleNamespace
+from types import GeneratorType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from seamark._auto.hooks import file_hooks
@@ -34,6 +35,9 @@ cold: set[str] = set()
 sites: dict[str, Site] = {}
 optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 """All live optimizers that this process has created."""
+
+_LENT = frozenset({GeneratorType, enumerate, zip, map, filter, itertools.chain, itertools.cycle, itertools.islice})
+"""The classes of iterators that don't know their own position, and have nothing but items to offer to a loop."""
 
 _script: tuple[int, int] | None = None
 """The process and the thread that run the script, once it has imported torch."""
@@ -86,11 +90,20 @@ def before_header() -> Callable[[Any], Iterable[Any]]:
 def call(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls the function that the script names ``iter`` or ``next``, tracking the iterator's position if needed."""
     # This may run at every step, so it does not call _is_script.
-    if is_compiling() or _tracker is None or not _tracker.levels:
+    if is_compiling() or _tracker is None or not (_tracker.levels or function is iter):
         return function(*arguments)
     if _script != (os.getpid(), threading.get_ident()) or _is_under_compiler():
         return function(*arguments)
+    if not _tracker.levels:
+        return _tracker.iterators.call_in_setup(function, *arguments)
     return _tracker.iterators.call(function, *arguments)
+
+
+def lend(iterable: Any, site: str) -> Any:
+    """Returns ``iterable``, or an iterator that counts its items. ``site`` names the loop whose header has it."""
+    if type(iterable) not in _LENT or _tracker is None or not _tracker.levels or not _is_script():
+        return iterable
+    return _tracker.lend(iterable, site)
 
 
 def _is_script() -> bool:

@@ -10,7 +10,8 @@
 
 So the script's own frame evaluates ``E``, unless the loop is fast-forwarded (see ``headers``). ``while C`` becomes such
 a loop without end, whose body begins with ``if not C: break``. ``iter(x)`` and ``next(x)`` become
-``hooks.call(iter, x)`` and ``hooks.call(next, x)``.
+``hooks.call(iter, x)`` and ``hooks.call(next, x)``. A variable from which a loop's header or ``islice`` takes items
+passes through ``hooks.lend``.
 
 A loop that is left alone is still correct, and gets no snapshots of its own.
 """
@@ -40,6 +41,9 @@ MAY_UPDATE = re.compile(r"(^|_)(step|backward|train|training|fit|learn|optimi[sz
 In an installed package, a loop is instrumented if it calls such a function or counts epochs. So is a nested loop over
 steps or batches.
 """
+PASSING_ON = ("enumerate", "islice", "tqdm", "zip")
+"""The functions that pass on the items of their first argument, or with ``zip`` of all, without looking at them."""
+_VARIABLES = (ast.Name, ast.Attribute, ast.Subscript)
 
 
 class Site(NamedTuple):
@@ -90,9 +94,18 @@ class _Rewriter(ast.NodeTransformer):
         self.has_changed = False
 
     def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
-        if NEVER_TRAINING.fullmatch(node.name) or _yields_items(node):
+        if _yields_items(node):
             return node
+        if NEVER_TRAINING.fullmatch(node.name):
+            return self._visit_constructor(node) if node.name == "__init__" else node
         return self._visit_scope(node, is_class=False)
+
+    def _visit_constructor(self, node: ast.FunctionDef) -> ast.AST:
+        """Leaves the loops as they are, and hooks the calls of ``next``, with which a prefetcher loads ahead."""
+        for call in [each for each in ast.walk(node) if isinstance(each, ast.Call) and _is_kept_next(each)]:
+            call.func, call.args = _at(_hook("call"), call), [call.func, *call.args]
+            self.has_changed = True
+        return node
 
     def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
         outer, self._class_name = self._class_name, node.name
@@ -113,10 +126,11 @@ class _Rewriter(ast.NodeTransformer):
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         self.generic_visit(node)
-        name, first = getattr(node.func, "id", ""), next(iter(node.args), None)
-        # In next(model.parameters()) and next(iter(loader)), no iterator outlives the call.
-        is_kept = name == "iter" or (name == "next" and isinstance(first, ast.Name | ast.Attribute | ast.Subscript))
-        if not is_kept or node.keywords or first is None or isinstance(first, ast.Starred):
+        if _name_of(node.func) == "islice" and node.args and isinstance(node.args[0], _VARIABLES):
+            node.args[0], self.has_changed = _lent(node.args[0], ""), True
+        first = next(iter(node.args), None)
+        is_iter = getattr(node.func, "id", "") == "iter" and not node.keywords
+        if not (is_iter or _is_kept_next(node)) or first is None or isinstance(first, ast.Starred):
             return node
         self.has_changed = True
         hooked: ast.AST = _at(ast.Call(_hook("call"), [node.func, *node.args], []), node)
@@ -127,6 +141,8 @@ class _Rewriter(ast.NodeTransformer):
         is_movable = not _has([node.iter], ast.NamedExpr, ast.YieldFrom)
         is_movable &= {"super", "locals", "vars"}.isdisjoint(_names([node.iter]))
         site = self._site(node, f"for {ast.unparse(node.target)}") if is_movable else None
+        if site:
+            node.iter = _lent(node.iter, site.name)
         self.generic_visit(node)
         if site:
             node.iter = _through_hook(site, node.iter, self._class_name)
@@ -160,7 +176,7 @@ class _Rewriter(ast.NodeTransformer):
 
 
 def _may_update(loop: ast.For | ast.While, calls: Iterable[ast.expr]) -> bool:
-    called = (getattr(function, "id", "") or getattr(function, "attr", "") for function in calls)
+    called = map(_name_of, calls)
     return any(map(MAY_UPDATE.search, called)) or any("epoch" in name for name in _names([loop]))
 
 
@@ -173,6 +189,28 @@ def _yields_items(function: ast.FunctionDef) -> bool:
         return True
     results = (node.value for node in ast.walk(function) if isinstance(node, ast.Return))
     return _has(function.body, ast.YieldFrom) and not any(results)
+
+
+def _is_kept_next(call: ast.Call) -> bool:
+    """Whether ``call`` is ``next`` of a variable. In ``next(model.parameters())``, no iterator outlives the call."""
+    is_next = getattr(call.func, "id", "") == "next" and not call.keywords
+    return is_next and bool(call.args) and isinstance(call.args[0], _VARIABLES)
+
+
+def _lent(iterable: ast.expr, site: str) -> ast.expr:
+    """Passes the variables whose items ``iterable`` yields through ``hooks.lend``."""
+    if isinstance(iterable, ast.Call) and (name := _name_of(iterable.func)) in PASSING_ON:
+        count = len(iterable.args) if name == "zip" else 1
+        iterable.args[:count] = [_lent(argument, site) for argument in iterable.args[:count]]
+    if not isinstance(iterable, _VARIABLES) or _has([iterable], ast.Call, ast.Lambda, ast.comprehension):
+        return iterable
+    lent = ast.Call(_hook("lend"), [copy.deepcopy(iterable), ast.Constant(site)], [])
+    choice: ast.expr = _at(ast.IfExp(ast.Call(_hook("is_compiling"), [], []), iterable, lent), iterable)
+    return choice
+
+
+def _name_of(function: ast.expr) -> str:
+    return getattr(function, "id", "") or getattr(function, "attr", "")
 
 
 def _through_hook(site: Site, iterable: ast.expr, class_name: str = "") -> ast.expr:

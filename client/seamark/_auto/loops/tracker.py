@@ -28,6 +28,7 @@ from seamark._auto.loops import headers, time_stamps, unseen_updates
 from seamark._auto.loops.cursor import Cursor, does_not_fit_script, missed_inner_loop
 from seamark._auto.loops.discovery import Discovery
 from seamark._auto.loops.iterators import ScriptIterators
+from seamark._auto.loops.lent import LentIterator, name_uncounted, started_generators_in
 from seamark._auto.loops.level import Level
 from seamark._auto.loops.loop_end import save_final_state
 from seamark._auto.loops.meeting import Meeting
@@ -152,14 +153,34 @@ class Tracker:
             level.source.evaluate = lambda: value
             try:
                 # In a generator, a StopIteration from __iter__ would change its meaning.
-                level.items.iterator()
+                iterator = level.items.iterator()
             except BaseException:
                 iterations.close()
                 raise
+            if self._cursor:
+                name_uncounted(each for each in started_generators_in(iterator) if self._is_older(each, level))
             next(iterations)
             return _chained(iterations, parts)
 
         return after_header
+
+    def lend(self, iterator: Any, site: str) -> Any:
+        """Returns the object from which the header of the loop ``site``, or any call of ``islice``, has to take items.
+
+        That is ``iterator`` itself, unless it is older than a running loop, and so needs a position of its own.
+        """
+        own = self.levels[-1] if self.levels[-1].site.name == site and not self.levels[-1].items.taken else None
+        is_wanted = own.source.loans.is_wanted if own else None
+        if is_wanted is False or (own is None and taking_passes()):
+            return iterator
+        is_old = is_wanted or self._is_older(iterator, own)
+        if (followed := self.iterators.to_lend(iterator, is_old=is_old)) is None:
+            return iterator
+        return own.source.loans.add(followed) if own else LentIterator(followed)
+
+    def _is_older(self, thing: object, own: Level | None) -> bool:
+        """Whether the script had ``thing`` already when it entered one of the running loops other than ``own``."""
+        return any(level.start and level.start.baseline.node_of(thing) for level in self.levels if level is not own)
 
     def _outer_level(self, site: Site, frame: FrameType) -> Level | None:
         has_group = dist.is_initialized() or os.environ.get("WORLD_SIZE", "1") == "1"

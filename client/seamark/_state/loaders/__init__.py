@@ -1,6 +1,6 @@
 """Tracks each rank's position in its data and restores that position on resume.
 
 ``batches`` tracks any iterable, and ``positions`` holds the positions of all ranks. ``passes`` tracks the DataLoaders
-underlying an iterable, with their ``workers`` and ``counters``. ``process_loaders`` covers the loaders that are not
-part of a position. ``wrappers`` finds the iterator inside of a progress bar.
+underlying an iterable, with their ``workers``, ``counters`` and ``orders``. ``process_loaders`` covers the loaders
+that are not part of a position. ``wrappers`` finds the iterator inside of a progress bar.
 """

@@ -18,13 +18,14 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.utils.data import IterableDataset
 
+from seamark._base.job_settings import MAX_REPLAY
 from seamark._state import legacy
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.passes import Passes
+from seamark._state.loaders.passes import Passes, with_fresh_streams
 from seamark._state.loaders.process_loaders import watch_loaders
-from seamark._state.loaders.wrappers import unwrapped
+from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, may_count, unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
     get_random_numbers,
@@ -41,7 +42,6 @@ Batch = TypeVar("Batch")
 
 COMPARED = 4
 """The minimum number of batches replayed for verification between a loader's saved state and the target position."""
-_WITHOUT_DRAWS = {type(None), itertools.repeat, itertools.count, *(type(iter(plain)) for plain in (range(0), [0], ()))}
 
 
 class Batches(Generic[Batch]):
@@ -109,7 +109,9 @@ class Batches(Generic[Batch]):
         position, STEPS.is_observed = legacy.with_states(position), True
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
-        if self._return_to(position, on_all_ranks):
+        if self._starts_over(position, on_all_ranks):
+            self._start_over(position)
+        elif self._return_to(position, on_all_ranks):
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
                 tell_user(
@@ -165,10 +167,21 @@ class Batches(Generic[Batch]):
     def position(self) -> Position:
         """Returns the position of the next batch, which `go_to` can restore."""
         self._keep_state()
-        seconds = max([self._seconds, *(found.busy_seconds for found in self._passes)])
-        if seconds > replay.LONG_REPLAY and not (self._passes.are_skipping or _has_state(self._loader)):
-            replay.name_long_replay(self._name)
-        return self._position._replace(passes=self._passes.packed())
+        position = self._position._replace(passes=self._passes.packed(), replay_seconds=0.0)
+        if self._passes.are_skipping or _has_state(self._loader):
+            return position
+        seconds = max([self._loading_seconds(), *(found.busy_seconds for found in self._passes)])
+        can_start_over = with_fresh_streams(position) is not None or not self._may_count()
+        replay.announce(self._name, seconds, can_start_over=can_start_over)
+        return position._replace(replay_seconds=seconds) if can_start_over else position
+
+    def _loading_seconds(self) -> float:
+        """Returns the time that this rank would wait for the batches of the epoch again."""
+        return self._seconds
+
+    def _may_count(self) -> bool:
+        """Whether the iterator may count its items, and so must yield each of them again after a restart."""
+        return may_count(self._batches)
 
     def _keep_state(self) -> None:
         taken, states = self._position.taken, self._position.states
@@ -197,6 +210,25 @@ class Batches(Generic[Batch]):
 
     # --- fast-forwarding -----------------------------------------------------------------------------------
 
+    def _starts_over(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
+        """Whether the user prefers fresh batches to this replay. All ranks agree, as a loader may run collectives."""
+        return MAX_REPLAY.read() is not None and on_all_ranks(replay.is_too_long(wanted.replay_seconds))
+
+    def _start_over(self, wanted: Position) -> None:
+        """Reaches the count of ``wanted`` without loading the earlier batches. The following ones are fresh."""
+        passes = with_fresh_streams(wanted)
+        fresh = wanted._replace(passes=passes, digests={})
+        self._rewind(0, None, fresh, skips=True)
+        if passes is None:
+            self._position = self._position._replace(taken=max(wanted.taken - 1, 0), random_numbers=None)
+            with self._passes.taking():
+                self._open()
+        self._advance(wanted.taken, fresh)
+        self._seconds = wanted.replay_seconds
+        digest = wanted.digests.get(wanted.taken)
+        is_same = digest is not None and digest == self._position.digests.get(wanted.taken)
+        replay.name_fresh_start(self._name, is_same=is_same)
+
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
         """Restores a position by the fastest method that reproduces the batches.
 
@@ -222,7 +254,7 @@ class Batches(Generic[Batch]):
         # A loader may still have the state that it got above, and then needs that of the epoch's begin.
         for state, is_tried in ((None, has_choice), (states.get(0), has_state)):
             # If the first batch differs already, it is not worth the time to load the others.
-            stages = (1, (0, state)), (wanted.taken, None)
+            stages = (min(1, wanted.taken), (0, state)), (wanted.taken, None)
             if all(on_all_ranks(reaches(*stage) if is_tried else is_same) for stage in stages):
                 if has_choice and is_needed:
                     why = "its state does not restore its batches" if near else "its batches depend on the earlier ones"
@@ -289,9 +321,13 @@ class Batches(Generic[Batch]):
 
     def _advance(self, until: int, wanted: Position) -> bool:
         """Discards batches until ``until`` are consumed in this epoch. Returns whether they match the originals."""
-        is_same, progress = True, replay.ReplayProgress(lambda: self._name, wanted.taken)
+        is_same, progress = self._taken <= until, replay.ReplayProgress(lambda: self._name, wanted.taken)
         # Only these need a closer look, and the two last ones tell a pass how far its wrapper loads ahead.
         notable = sorted({1, until - 1, until, *wanted.draws, *wanted.digests})
+        if wanted.passes and not until:
+            # A pass has drawn its seed and may have shuffled, even if no batch was taken from it yet.
+            with self._passes.taking():
+                self._open()
         try:
             while (taken := self._position.taken) < until:
                 if taken and self._batches is not None and (self._seed is None or self._passes.are_skipping):
@@ -305,7 +341,7 @@ class Batches(Generic[Batch]):
                 progress.after(taken := self._position.taken)
                 if taken == 1 and self._later_state and self._needs_later_state:
                     self._later_state()
-                is_real = taken == until or not self._passes.has_skipped
+                is_real = taken == until or not (self._passes.has_skipped or self._passes.has_begun_again)
                 # A long run of passes begins with one whose generators are not saved. Digests of 0.3.0 may be 0.
                 if is_real and (taken == until or not wanted.passes or 0 in wanted.passes[1]):
                     is_same = is_same and wanted.digests.get(taken) in (None, 0, self._position.digests[taken])
@@ -343,7 +379,7 @@ class Batches(Generic[Batch]):
         # The last batch of a loader that only some steps use may be long before the next snapshot.
         is_observed = STEPS.is_observed or not self._serves_each_step or not self._taken
         # The RNG state at the start of an epoch is always kept. Later, a loader may draw at any batch.
-        is_builtin = self._wraps_builtin or type(batches) in _WITHOUT_DRAWS
+        is_builtin = self._wraps_builtin or type(batches) in WITHOUT_DRAWS
         may_draw = self._seed is None and not is_builtin and (is_observed or not self._is_plain)
         generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
         if batches is None:
@@ -359,7 +395,7 @@ class Batches(Generic[Batch]):
         if drawn or is_observed or (len(self._noted.digests) > 1 and not self._is_plain):
             self._record(batch, drawn, is_observed=is_observed)
         elif batches is not None and self._seed is None and not may_draw:
-            is_bare = type(batches) in _WITHOUT_DRAWS and not any(self._passes)
+            is_bare = type(batches) in WITHOUT_DRAWS and not any(self._passes)
             self._fetch_alone = batches.__next__ if is_bare else functools.partial(self._passes.take_next, batches)
         if STEPS.is_traced:
             self._traced = self._taken, digest_of_batch(batch, reads_gpus=False)
@@ -391,7 +427,7 @@ class Batches(Generic[Batch]):
             self._keep_state()
         if taken == 1 and self._seed is None:
             inner = unwrapped(self._batches)
-            self._is_plain, self._wraps_builtin = self._passes.is_plain(inner), type(inner) in _WITHOUT_DRAWS
+            self._is_plain, self._wraps_builtin = self._passes.is_plain(inner), is_without_draws(inner)
 
     def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]

@@ -82,21 +82,31 @@ def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, An
     return numbers, first
 
 
-def _attributes_in(root: object) -> Iterator[tuple[str, Any, Any, Any]]:
-    """Yields the path, owning dict, name and value of each nested attribute. Container items have an empty name."""
+def parts_of_loader(root: object) -> Iterator[tuple[str, Any]]:
+    """Yields the path and object of ``root``, and of the samplers, datasets and transforms that it leads to."""
     found: list[tuple[str, Any]] = [("", root)]
     seen = {id(root)}
     for path, thing in found:
-        attributes = attributes_of(thing)
-        inner = [(f"{path}.{name}", name, value) for name, value in list(attributes.items())]
-        if type(thing) in (list, tuple, dict) and len(thing) <= MOST_ITEMS:
-            items = thing.values() if type(thing) is dict else thing
-            inner = [(f"{path}[{index}]", "", value) for index, value in enumerate(list(items))]
-        for inner_path, name, value in inner:
-            yield inner_path, attributes, name, value
+        yield path, thing
+        for inner_path, _, value in _members(path, thing):
             if id(value) not in seen and len(found) < MOST_OBJECTS and _is_part_of_loader(value):
                 seen.add(id(value))
                 found.append((inner_path, value))
+
+
+def _attributes_in(root: object) -> Iterator[tuple[str, Any, Any, Any]]:
+    """Yields the path, owning dict, name and value of each nested attribute. Container items have an empty name."""
+    for path, thing in parts_of_loader(root):
+        attributes = attributes_of(thing)
+        for inner_path, name, value in _members(path, thing):
+            yield inner_path, attributes, name, value
+
+
+def _members(path: str, thing: Any) -> list[tuple[str, Any, Any]]:
+    if type(thing) in (list, tuple, dict) and len(thing) <= MOST_ITEMS:
+        items = thing.values() if type(thing) is dict else thing
+        return [(f"{path}[{index}]", "", value) for index, value in enumerate(list(items))]
+    return [(f"{path}.{name}", name, value) for name, value in list(attributes_of(thing).items())]
 
 
 def _is_part_of_loader(thing: object) -> bool:

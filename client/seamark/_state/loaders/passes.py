@@ -5,6 +5,9 @@ The DataLoaders underlying an iterable are identified as those that run while a 
 To fast-forward, a loader loads its first batch and returns it repeatedly as a placeholder ("stand-in") for the
 following batches, so that every wrapper counts as it did before. Meanwhile the sampler's indices are discarded. The
 last batches are really loaded, after the workers have received the RNG state that they had before those batches.
+
+A pass is saved as its beginning and its number of batches, wherever the script has begun it. If a new process has
+another pass in its place, such as the one that its setup code has begun, that iterator begins the saved pass instead.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import itertools
 import os
 import sys
 import threading
+import time
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -25,8 +29,11 @@ from torch.utils.data import IterableDataset
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
+from seamark._state.loaders.orders import orders_of, put_back_orders
+from seamark._state.loaders.replay import ReplayProgress
 from seamark._state.loaders.workers import Generators, States, Workers
-from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
+from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
+from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
 from seamark._worker.activity.steps import STEPS
@@ -40,6 +47,9 @@ Fewer are reloaded, since so few placeholders would not reveal whether a wrapper
 """
 REMEMBERED = 8
 """The number of recent batches whose RNG states are kept for a pass that belongs to no `Passes` yet."""
+
+_AT_START = ("random", "counters", "running", "orders")
+"""The entries of a pass's beginning that exist from the creation of its iterator on."""
 
 Saved = tuple[int, dict[int, dict[str, Any]]]
 """The number of passes started, and the states of the passes still in use, keyed by pass number."""
@@ -77,8 +87,9 @@ class Pass:
 
     Attributes:
         handed: the number of batches that the iterator has returned.
+        handed_before: the number of these from before the present owner has taken the pass on.
         first_real: the first batch that must really be loaded when fast-forwarding to the current position.
-        busy_seconds: the average time per worker spent loading batches.
+        busy_seconds: the average time per worker spent loading batches. Without workers, only a stream is timed.
     """
 
     can_begin_again = True
@@ -86,13 +97,15 @@ class Pass:
     def __init__(self, loader: Any, workers: Workers, running: tuple[int, dict[int, States]] | None) -> None:
         self.workers, self.kind = workers, kind_of_loader(loader)
         self.dataset_name = type(loader.dataset).__name__
+        self.name = f"the loader of {self.dataset_name}"
         self.is_in_order = getattr(loader, "in_order", True)
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
-        self.handed = self.first_real = self._issued = self.seed = 0
+        self.handed = self.handed_before = self.first_real = self._issued = self.seed = 0
         self.busy_seconds, self.has_ended = 0.0, False
         self.owner: Callable[[], Passes | None] = lambda: None
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
+        self._begin["orders"] = orders_of(loader)
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
         self._held = None if self.is_persistent else loader
@@ -119,6 +132,11 @@ class Pass:
         """Whether snapshots contain this pass's position independently of the variable that holds its iterator."""
         return not self.can_begin_again or ((passes := self.owner()) is not None and passes.is_in_snapshots)
 
+    @property
+    def loader(self) -> Any:
+        """The DataLoader, or None if the script has dropped it."""
+        return self._loader()
+
     def has_begun(self, iterator: Any) -> None:
         """Records the iterator's seed and the loader's counters. Call it once the iterator is created."""
         self.seed, self._numbers = data_loader.seed_of(iterator), numbers_of(self._loader())
@@ -127,8 +145,10 @@ class Pass:
 
     def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """See `data_loader.Watcher`."""
-        if (passes := self.owner()) is None and (passes := taking_passes()):
-            passes.take_on(self, iterator)
+        if (passes := self.owner()) is not _thread.passes and _thread.passes is not None:
+            if (found := self.join_taker(iterator)) is not self:
+                return found.next_batch(iterator, original)
+            passes = self.owner()
         if self._numbers:
             self._keep_early_settings()
         if self._jump and not self.workers.count:
@@ -136,6 +156,7 @@ class Pass:
         if self.handed in self._gap and passes:
             self.handed += 1
             return passes.stand_in(self.kind)
+        began = 0.0 if self.can_skip or self.workers.count else time.perf_counter()
         try:
             batch = original(iterator)
         except StopIteration:
@@ -145,6 +166,8 @@ class Pass:
             # The script may catch the error of a sample, and go on with the next batch.
             self.handed += 1
             raise
+        if began:
+            self.busy_seconds += time.perf_counter() - began
         if self._draws_here:
             self._later[self.handed] = 0, self._in_this_process.states()
         self.handed += 1
@@ -153,6 +176,18 @@ class Pass:
         elif self._jump:
             passes.offer_stand_in(self.kind, batch)
         return batch
+
+    def join_taker(self, iterator: Any) -> Pass:
+        """Joins the passes of the iterable that is being fetched from, unless a running loop has this pass.
+
+        Returns the pass that ``iterator`` has afterwards.
+        """
+        owner, taker = self.owner(), taking_passes()
+        if taker is None or taker is owner or (owner is not None and owner.is_in_snapshots):
+            return self
+        if owner is not None:
+            owner.release(self)
+        return taker.take_on(self, iterator)
 
     def _keep_early_settings(self) -> None:
         """Records, and on resume restores, loader changes made between creating the iterator and its first batch.
@@ -169,6 +204,9 @@ class Pass:
             for path in generators.keys() & begin.get("first generators", {}):
                 set_state(generators[path], begin["first generators"][path])
             self._begin["first generators"] = {path: state_of(generator) for path, generator in generators.items()}
+            put_back_orders(loader, begin.get("first orders", begin.get("orders")))
+            if (orders := orders_of(loader)) != self._begin["orders"]:
+                self._begin["first orders"] = orders
         self._length = self.length()
         self._packed_begin, self._held = b"", None
 
@@ -253,16 +291,50 @@ class Pass:
             "first real": self.first_real,
             "generators": dict(self._generators),
             "orders": dict(self._orders),
+            "handed before": self.handed_before,
+            "has ended": self.has_ended,
+            "is stream": not self.can_skip,
+            "busy seconds": self.busy_seconds,
         }
+
+    def packed_alone(self) -> Saved:
+        """Returns this pass as the only one of an iterable that is about to take it on."""
+        return 1, {0: self.packed() | {"handed before": self.handed}}
+
+    def has_begun_like(self, saved: Mapping[str, Any]) -> bool:
+        """Whether this is the pass that was ``saved``, possibly at another position."""
+        begin = from_bytes(saved["begin"])
+        own, other = (to_bytes([each.get(key) for key in _AT_START]) for each in (self._begin, begin))
+        return self.seed == saved["seed"] and own == other
+
+    def must_begin_again(self, saved: Mapping[str, Any]) -> bool:
+        """Whether further batches of this pass can't lead to the place at which ``saved`` was taken on."""
+        # Earlier releases have not saved that place.
+        if "handed before" not in saved or not self.can_begin_again or self.loader is None:
+            return False
+        return bool(self._gap) or self.handed > saved["handed before"] or not self.has_begun_like(saved)
 
     # --- fast-forwarding -----------------------------------------------------------------------------------
 
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved = saved
-        if skips and self.can_skip:
+        is_fresh = saved is not None and "is fresh" in saved
+        if saved and is_fresh:
+            self.busy_seconds = saved["busy seconds"]
+        if skips and (self.can_skip or is_fresh):
             # One batch is loaded first, for a stand-in.
             self._jump = range(self.handed + 1, saved["first real"] if saved else length)
+
+    def catch_up(self, iterator: Any) -> None:
+        """Discards the batches that the saved pass had yielded before it was taken on, and keeps the RNG state."""
+        due = self._saved.get("handed before", 0) if self._saved and self.can_begin_again else 0
+        if self.handed < due:
+            random_numbers, progress = get_random_numbers(), ReplayProgress(lambda: self.name, due)
+            for _ in itertools.islice(iterator, due - self.handed):
+                progress.after(self.handed)
+            put_back_random_numbers(random_numbers)
+        self.handed_before = self.handed
 
     def _skip_if_due(self, iterator: Any) -> None:
         gap = range(self._issued, self._jump.stop)
@@ -284,6 +356,7 @@ class Passes:
 
     Attributes:
         has_skipped: whether fast-forwarding skipped a batch.
+        has_begun_again: whether fast-forwarding replaced a running pass, whose batches a wrapper may still hold.
         are_kept: whether a wrapper has cached the placeholder batches.
         is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
     """
@@ -294,7 +367,7 @@ class Passes:
         self._only: Pass | None = None
         """The open pass, if there is exactly one."""
         self._saved: Saved = 0, {}
-        self._skips = self.has_skipped = self.are_kept = False
+        self._skips = self.has_skipped = self.has_begun_again = self.are_kept = False
         self._stand_ins: dict[str, Any] = {}
         self._uses: dict[str, int] = {}
 
@@ -382,10 +455,28 @@ class Passes:
         """Whether ``iterator`` is a pass with one of torch's samplers."""
         return any(own() is iterator and found.length() for found, own in self._open.values())
 
-    def take_on(self, found: Pass, iterator: Any) -> None:
-        """Adds a pass that has begun."""
-        self.prepare(found, iterator)
-        self.add(found, iterator)
+    def take_on(self, found: Pass, iterator: Any) -> Pass:
+        """Adds a pass that has begun, and returns it. Fast-forwarding may put the saved pass in its place."""
+        if (saved := self.next_saved) and found.must_begin_again(saved):
+            random_numbers = get_random_numbers()
+            # The new pass adds itself.
+            data_loader.begin_again(iterator, found.loader)
+            put_back_random_numbers(random_numbers)
+            found, self.has_begun_again = data_loader.watcher_of(iterator), True
+        else:
+            self.prepare(found, iterator)
+            self.add(found, iterator)
+        found.catch_up(iterator)
+        return found
+
+    def release(self, found: Pass) -> None:
+        """Removes a pass that another iterable takes on."""
+        self._open = {number: entry for number, entry in self._open.items() if entry[0] is not found}
+        self._note_only()
+
+    def has_only(self, found: Pass) -> bool:
+        """Whether ``found`` is the only pass so far."""
+        return self._only is found and self._count == 1
 
     def prepare(self, found: Pass, sized: Any) -> None:
         """Takes ownership of a pass and sets up its fast-forwarding. Call it before the first indices are drawn."""
@@ -451,6 +542,21 @@ class Passes:
         self.are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)
         self._saved, self._stand_ins, self._uses = (0, {}), {}, {}
         return all([found.arrive() for found in self]) and not self.are_kept  # noqa: C419 - each has to arrive
+
+
+def with_fresh_streams(position: Position) -> Saved | None:
+    """Returns the passes of ``position`` for a replay in which streams get new seeds, and skip their earlier batches.
+
+    Returns None if there is no pass, or if one has ended, because its number of batches is not known.
+    """
+    count, passes = position.passes or (0, {})
+    if not count or len(passes) < count:
+        return None
+    fresh = dict(passes)
+    for number, saved in passes.items():
+        if saved["is stream"]:
+            fresh[number] = saved | {"is fresh": True, "seed": mixed_seed(saved["seed"], saved["first real"], 0)}
+    return count, fresh
 
 
 def _length(sized: Any) -> int:

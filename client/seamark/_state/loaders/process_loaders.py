@@ -18,6 +18,7 @@ from seamark._state.encoding import from_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import put_back_counters
 from seamark._state.loaders.endless import EndlessPass, living_loaders
+from seamark._state.loaders.orders import put_back_orders
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
 from seamark._state.loaders.workers import States, Workers
 from seamark._state.random_numbers import put_back_random_numbers
@@ -49,6 +50,11 @@ class _Known:
         found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
         return id(found), found.handed if found else 0
 
+    def keep_workers(self) -> None:
+        """Takes the running workers for those of the restored state."""
+        self.is_stale = False
+        _claim(self)
+
     def has_owner(self) -> bool:
         """Whether the loader's current pass is already saved as part of a loop's position."""
         found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
@@ -76,7 +82,7 @@ def running_workers() -> list[tuple[Any, ...]]:
         before, known.counted = known.counted, known.progress()
         if known.is_stale and known.counted != before:
             # The script goes on with a pass that it has begun itself.
-            known.is_stale, _ = False, _claim(known)
+            known.keep_workers()
         iterator = data_loader.persistent_iterator(known.loader())
         if iterator is None or known.is_stale or known.has_owner():
             continue
@@ -106,6 +112,12 @@ def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
         known.is_stale, known.counted = not known.has_owner(), known.progress()
 
 
+def keep_workers(loader: Any) -> None:
+    """Notes that a restore has brought the loader's running pass to its position, and with it the workers."""
+    if known := _known.get(id(loader)):
+        known.keep_workers()
+
+
 def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
     passes = taking_passes()
     if passes and (stand_ins := passes.in_place_of_pass(loader)) is not None:
@@ -117,6 +129,8 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
         _prepare_workers(loader, begin)
     if begin:
         put_back_counters(loader, begin["counters"])
+        # Earlier releases have not saved these.
+        put_back_orders(loader, begin.get("orders"))
         put_back_random_numbers(begin["random"])
     workers, running = Workers(loader.num_workers), None
     if (iterator := data_loader.persistent_iterator(loader)) is not None:

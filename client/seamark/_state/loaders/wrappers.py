@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import sys
 from collections.abc import Iterator
 from types import GeneratorType
 from typing import Any
+
+WITHOUT_DRAWS = {type(None), itertools.repeat, itertools.count, *(type(iter(plain)) for plain in (range(0), [0], ()))}
+
+
+class WithOwnPosition:
+    """The base of an iterator whose position and RNG states are saved apart from those of the loop around it."""
 
 
 class PassingOn:
@@ -29,6 +36,21 @@ def unwrapped(iterator: Any) -> object:
         if len(inner) == 1:
             return unwrapped(inner.popitem()[1])
     return iterator
+
+
+def is_without_draws(iterator: Any) -> bool:
+    """Whether the position of a loop over ``iterator`` needs no RNG state. Call it after the first item."""
+    iterator = unwrapped(iterator)
+    if type(iterator) is itertools.islice:
+        return all(is_without_draws(inner) for inner in gc.get_referents(iterator) if not isinstance(inner, type))
+    if type(iterator) is zip:
+        return all(map(is_without_draws, iterator.__reduce__()[1]))
+    return type(iterator) in WITHOUT_DRAWS or issubclass(type(iterator), WithOwnPosition)
+
+
+def may_count(iterator: object) -> bool:
+    """Whether ``iterator`` may number or limit the items of another one, as ``enumerate`` and ``islice`` do."""
+    return type(iterator) is not GeneratorType or _is_progress_bar(iterator)
 
 
 def _is_progress_bar(iterator: object) -> bool:

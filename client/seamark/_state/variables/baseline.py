@@ -292,7 +292,11 @@ class Baseline:
             if str(type(thing).__module__).startswith("seamark.") and type(thing).__weakrefoffset__:
                 # The result of track() has this baseline.
                 node.get = weakref.ref(thing)
-            if self.is_closed(thing) or (kind := kinds.kind_of(thing)) not in (Kind.DATA, Kind.OPEN):
+            kind = None if self.is_closed(thing) else kinds.kind_of(thing)
+            if kind is Kind.ITERATOR and type(thing).__weakrefoffset__:
+                # One that the script has dropped needs no position, and its workers have to end.
+                node.get = weakref.ref(thing, self._has_freed.append)
+            if kind not in (Kind.DATA, Kind.OPEN):
                 continue
             if kind is Kind.DATA:
                 self._watch_data(node, thing)

@@ -50,7 +50,7 @@ class Kind(enum.Enum):
     ITERATOR = enum.auto()
     """An iterator, whose position can only be restored by consuming its items again."""
     OF_PROCESS = enum.auto()
-    """A process-local resource, such as a file, thread or progress bar, which need not be saved."""
+    """A process-local resource, such as a file, thread or progress bar, whose contents need not be saved."""
     CLOSED = enum.auto()
     """An opaque object, whose state cannot be read."""
 
@@ -124,6 +124,9 @@ def kind_of(thing: Any) -> Kind:
         is_plain = kind in (torch.Tensor, nn.Parameter) or kind.__name__ == "DTensor"
         is_dense = thing.layout is torch.strided and not (thing.is_meta or thing.is_nested or thing.is_quantized)
         return Kind.DATA if is_plain and is_dense else Kind.CLOSED
+    if issubclass(kind, np.memmap) and thing.filename is not None:
+        # Its contents are in its file. The result of a computation with it has none.
+        return Kind.OF_PROCESS
     if issubclass(kind, np.ndarray):
         return Kind.CLOSED if thing.dtype.hasobject or thing.dtype.names else Kind.DATA
     if issubclass(kind, type):
@@ -140,7 +143,7 @@ def _kind_of_class(kind: type) -> Kind | None:
     package, module = str(kind.__module__).partition(".")[0], str(kind.__module__)
     if issubclass(kind, (enum.Enum, *(atom for atom, _, _ in ATOMS.values()))):
         return Kind.ATOM
-    if package == "seamark" or issubclass(kind, (*HANDLES, np.memmap, types.ModuleType)):
+    if package == "seamark" or issubclass(kind, (*HANDLES, types.ModuleType)):
         return Kind.OF_PROCESS
     if issubclass(kind, torch.Tensor | np.ndarray | type | types.FunctionType):
         return _NEEDS_A_LOOK
@@ -194,7 +197,7 @@ def _is_layer_or_sampler(kind: type) -> bool:
 
 
 def is_input(thing: Any) -> bool:
-    """Whether ``thing`` is a data source that snapshots can't capture, such as a queue, pipe or input file."""
+    """Whether ``thing`` is a source of data outside of the script's objects, such as a queue, pipe or input file."""
     kind = type(thing)
     if _is_standard(kind) and issubclass(kind, io.IOBase):
         try:

@@ -29,9 +29,10 @@ from torch import nn
 
 from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
+from seamark._state.known_losses import note_lost
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
-from seamark._state.variables import first_use, functions, kinds
+from seamark._state.variables import first_use, functions, input_files, kinds
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.nodes import has_weights, reachable
@@ -70,8 +71,8 @@ class VariableReader:
     Attributes:
         lost: the variables and attributes that could not be given their values.
         left_as_made: those that are left as the setup made them, because they belong to a value that is missing.
-        waiting: the iterators that are not at their positions: the number of the node or None, what this process has
-            in their place, what they were made from, and the position.
+        files: the path, object and saved position of each input file.
+        old_iterators: the baseline's iterators that have a saved position, each with that position.
     """
 
     def __init__(self, baseline: Baseline, saved: Mapping[str, Any], ready: Mapping[int, Any]) -> None:
@@ -84,9 +85,10 @@ class VariableReader:
         self._incomplete: dict[int, tuple[type, list[str]]] = {}
         """By node number, the class of each new object that lacks attributes, and their names."""
         self._path: Path = ()
+        self.files: list[tuple[Path, Any, int]] = []
         self.lost: list[Path] = []
         self.left_as_made: list[Path] = []
-        self.waiting: list[tuple[int | None, Any, Any, Any]] = []
+        self.old_iterators: list[tuple[Any, Any]] = []
 
     @property
     def has_lost_weights(self) -> bool:
@@ -118,9 +120,30 @@ class VariableReader:
                 if keeps_locals and root is None:
                     wanted = {k: v for k, v in wanted.items() if type(v) not in SCALARS or k not in present}
                 self._baseline.scopes.assign(path[0], self._values_at(path, part, wanted, present, root))
-        for number, present in self._iterators.items():
-            _, source, position = self._saved["nodes"][number]
-            self.waiting.append((number, present, self._try(None, self._value, source, MISSING), position))
+
+    def new_iterators(self) -> Iterator[tuple[int, Any, Any, Any]]:
+        """Yields each iterator that the loop has made: its node's number, this process's one, its source and position.
+
+        Pass the result to `take` before the next one, whose source may refer to it.
+        """
+        nodes = self._saved["nodes"] if self._iterators else []
+        reached = reachable(nodes, [("new", number) for number in self._iterators])
+        wanted = [number for number in reached if nodes[number][0] == "iterator"]
+        for number in sorted(wanted, key=lambda each: (self._iterators_below(each), each)):
+            _, source, position = nodes[number]
+            yield number, self._iterators.get(number, MISSING), self._try(None, self._value, source, MISSING), position
+
+    def take(self, number: int, iterator: Any) -> None:
+        """Takes an iterator that is at its position."""
+        self._made[number] = iterator
+
+    def _iterators_below(self, number: int) -> int:
+        nodes = self._saved["nodes"]
+        return sum(nodes[each][0] == "iterator" for each in reachable(nodes, [nodes[number][1]]))
+
+    def seek_files(self) -> None:
+        """Moves the input files that `apply` has met to their positions. Call it after the iterators have read them."""
+        self.lost += [path for path, file, position in self.files if not input_files.seek(file, position)]
 
     def _try(self, path: Path | None, action: Callable[..., Any], *arguments: Any) -> Any:
         self._path = path or self._path
@@ -140,13 +163,28 @@ class VariableReader:
             if holder:
                 holder.always.add(key)
                 # The loop has replaced this value, so it can't stand for one that was left out.
-                own = MISSING if own is holder.first_value(key) and value != ("left", None) else own
+                is_replaced = own is holder.first_value(key) and not self._may_stay(value, own)
+                own = MISSING if is_replaced else own
             found[key] = self._try((*path, part, key), self._value, value, own)
         if holder and part in (kinds.ATTRIBUTES, kinds.SLOTS):
             for key in self._left_as_made(holder, saved, found):
                 self.left_as_made.append((*path, part, key))
                 found[key] = MISSING
         return {key: value for key, value in found.items() if value is not MISSING}
+
+    def _may_stay(self, saved: Any, first: Any) -> bool:
+        """Whether the setup's value ``first`` can serve for a saved value that has replaced it.
+
+        That holds for an iterator whose source is not known, as when a script calls ``enumerate(loader)`` again.
+        """
+        if type(saved) is not tuple or saved[0] != "new":
+            return bool(saved == ("left", None))
+        word, *details = self._saved["nodes"][saved[1]]
+        node = self._baseline.node_of(first)
+        if word != "iterator" or details[0] is not None or node is None:
+            return False
+        values = (value for *_, changed, _ in self._saved["changes"] for value in changed)
+        return not any(type(value) is tuple and value == ("old", node.path) for value in values)
 
     def _left_as_made(self, holder: Contents, saved: Mapping[str, Any], found: Mapping[str, Any]) -> list[str]:
         """Returns the keys of ``found`` that must stay unrestored, so that the script creates a missing value again."""
@@ -221,7 +259,10 @@ class VariableReader:
             raise _Missing(is_loss=node[1] is not None)
         thing = self._old(path)
         if node[0] == "iterator":
-            self.waiting.append((None, thing, MISSING, node[2]))
+            self.old_iterators.append((thing, node[2]))
+            return
+        if node[0] == "file":
+            self.files.append((path, thing, int(node[-1])))
             return
         if watch := self._baseline.watches.all.get(id(thing)):
             watch.has_changed = True
@@ -257,7 +298,9 @@ class VariableReader:
         if id(present) in self._filled or self._baseline.node_of(present):
             present = MISSING
         self._filled.add(id(present))
-        if node[0] == "no_grad":
+        if node[0] in ("file", "memmap"):
+            made = self._input(node, present)
+        elif node[0] == "no_grad":
             made = torch.no_grad()(self._value(node[1], functions.inside_no_grad(present) or MISSING))
         elif node[0] == "subclass":
             made = torch.Tensor.as_subclass(self._value(node[1], MISSING), self._class_named(*node[2]))
@@ -266,6 +309,17 @@ class VariableReader:
             made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
         self._made[number] = made
         return made
+
+    def _input(self, node: tuple[Any, ...], present: Any) -> Any:
+        try:
+            if node[0] == "memmap":
+                return input_files.reopened_memmap(present, node)
+            file = input_files.reopened_file(present, *node[1:-1])
+        except OSError:
+            note_lost(f"the position in {node[1]}, which is missing or shorter now")
+            raise _Missing from None
+        self.files.append((self._path, file, int(node[-1])))
+        return file
 
     def _contents(self, keys: list[Any] | None, values: list[Any], present: Mapping[Any, Any]) -> dict[Any, Any]:
         found = range(len(values)) if keys is None else [self._value(key, MISSING) for key in keys]

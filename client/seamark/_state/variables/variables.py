@@ -15,10 +15,11 @@ import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.user_code import is_users_class
+from seamark._state.random_numbers import is_generator, set_state
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
-from seamark._state.variables import first_use, kinds, leave_out
+from seamark._state.variables import first_use, input_files, kinds, leave_out
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
 from seamark._state.variables.constants import constants_at
@@ -27,6 +28,7 @@ from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.too_large import TooLargeValues
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
+from seamark._torch.data_loader import watcher_of
 from seamark._torch.tensors import has_memory, is_sharded, local
 from seamark._worker.connection.notices import some, tell_user
 from seamark._worker.errors.suspects import SUSPECTS
@@ -37,13 +39,19 @@ CURE = "If the result depends on that, keep it in tensors, arrays or small conta
 
 
 class Iterators(Protocol):
-    """Saves and restores the iterators that the script advances with ``next()``."""
+    """Saves and restores the script's iterators. ``is_old`` returns whether an object is in the baseline."""
 
     def ids(self) -> set[int]:
-        """Returns the ids of all iterators that have a position. It may include those of other objects."""
+        """Returns the ids of the iterators with a position, other than those of DataLoaders, and possibly more."""
 
-    def position_of(self, iterator: Any) -> tuple[Any, Any] | None:
+    def position_of(self, iterator: Any, is_old: Callable[[Any], object]) -> tuple[Any, Any] | None:
         """Returns what an iterator was made from, or None, and its position as plain data. None if it has none."""
+
+    def quick_position_of(self, iterator: Any, is_old: Callable[[Any], object]) -> tuple[Any, Any] | None:
+        """Like `position_of`, but None unless the position is quick to save and to restore."""
+
+    def is_made_again(self, iterator: Any) -> bool:
+        """Whether a new process makes another iterator in place of this one, and so has to assign it."""
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """Returns an iterator at this position, or `MISSING`. The first two arguments may be `MISSING` too."""
@@ -74,6 +82,10 @@ class Variables:
         self._too_large = TooLargeValues(baseline)
         self._named: set[str] = set()
         self._lost: list[str] = []
+        self._passes: set[int] = set()
+        """The ids of the baseline's iterators over DataLoaders."""
+        self._files: dict[Node, int | None] = {}
+        """The baseline's input files, with their first positions."""
         self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """The numeric values at the start of the loop in the original process, keyed by path and part."""
@@ -90,11 +102,12 @@ class Variables:
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
-        _suspect_inputs(
-            node.path
-            for node in nodes
-            if not node.is_data_set and kinds.is_input(node.get()) and not _is_simulator(node)
-        )
+        self._passes = {id(node.get()) for node in nodes if watcher_of(node.get())}
+        # What a dataset reads is a part of its loader's position, and its workers share the file's offset.
+        inputs = [node for node in nodes if not node.is_data_set and kinds.is_input(node.get())]
+        files = [node for node in inputs if input_files.is_input_file(node.get())]
+        self._files = {node: input_files.position_in(node.get()) for node in files}
+        _suspect_inputs(node.path for node in inputs if node not in self._files and not _is_simulator(node))
         if names := tuple(dict.fromkeys(shown(node.path) for node in nodes if _is_simulator(node))):
             tell_user(
                 f"snapshots can't contain {some(names, ', ')}, whose state is in compiled code or another process. "
@@ -164,13 +177,12 @@ class Variables:
     def _write(self, room: Budget, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> VariableWriter:
         baseline = self.baseline
         addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
-        iterators = self.iterators if room is WHOLE else None
-        position_of = iterators.position_of if iterators else lambda _: None
-        known = baseline.nodes.keys() & (iterators.ids() if iterators else ())
+        position_of = functools.partial(self._position_of, is_quick=room is not WHOLE)
+        followed = self.iterators.ids() if self.iterators and room is WHOLE else set()
+        known = baseline.nodes.keys() & (followed | self._passes)
         positions = {number: found for number in known if (found := position_of(baseline.nodes[number].get()))}
-        for number, (source, _) in positions.items():
-            # A loader with persistent workers returns the same iterator for each pass.
-            if source is not None:
+        for number in positions:
+            if self.iterators and self.iterators.is_made_again(baseline.nodes[number].get()):
                 baseline.forget(number)
 
         def is_kept(tensor: torch.Tensor) -> bool:
@@ -188,7 +200,16 @@ class Variables:
         for number in positions.keys() & baseline.nodes.keys():
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
                 writer.add_iterator(baseline.nodes[number].path, positions[number][1])
+        for node in self._files:
+            if input_files.is_input_file(node.get()):
+                writer.add_file(node.path, node.get())
         return writer
+
+    def _position_of(self, iterator: Any, *, is_quick: bool = False) -> tuple[Any, Any] | None:
+        if self.iterators is None:
+            return None
+        position_of = self.iterators.quick_position_of if is_quick else self.iterators.position_of
+        return position_of(iterator, self.baseline.node_of)
 
     def _is_unbounded(self, path: Path, thing: Any) -> bool:
         """Whether no code shortens the container at ``path``. A function that the loop calls gets new variables."""
@@ -272,22 +293,13 @@ class Variables:
         # an iterator on its way.
         first = VariableReader(self.baseline, saved, {})
         first.apply(keeps_locals=is_other_rank)
-        iterators, lost = {}, []
-        for number, present, source, position in first.waiting:
-            # The iterator runs the code of its source, which may need an attribute that could not be restored.
-            may_fail = number is not None and first.is_incomplete(("new", number))
-            made = MISSING
-            with contextlib.suppress(Exception) if may_fail else contextlib.nullcontext():
-                made = self.iterators.go_to(present, source, position) if self.iterators else MISSING
-            if made is MISSING:
-                lost.append(("", kinds.ATTRIBUTES, "an iterator that the loop has made"))
-            elif number is not None:
-                iterators[number] = made
+        iterators, lost = self._move_iterators(first)
         load_objects()
         parts = dict(self._parts_of_optimizers())
         shared = {number: parts[place] for number, place in saved.get("shared", {}).items() if place in parts}
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
+        second.seek_files()
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         as_made = list(map(shown, second.left_as_made))
         SUSPECTS.add_lost(as_made, first_use.REASON)
@@ -299,6 +311,43 @@ class Variables:
                 "to create the same objects before its loop as when the state was saved. The saved state is kept"
             )
         SUSPECTS.add_lost(names, f"what the loop had put there is not restored. {CURE}")
+
+    def _move_iterators(self, reader: VariableReader, *, rewinds: bool = True) -> tuple[dict[int, Any], list[Path]]:
+        """Brings the iterators that ``reader`` has met to their positions.
+
+        Returns the new ones by the numbers of their nodes, and a path for each that is lost.
+        """
+        iterators, lost = {}, []
+        for number, present, source, position in reader.new_iterators():
+            made = MISSING
+            # The iterator runs the code of its source, which may need an attribute that could not be restored.
+            with contextlib.suppress(Exception) if reader.is_incomplete(("new", number)) else contextlib.nullcontext():
+                made = self._go_to(present, source, position)
+            if made is MISSING:
+                lost.append(("", kinds.ATTRIBUTES, "an iterator that the loop has made"))
+            else:
+                iterators[number] = made
+                reader.take(number, made)
+        # The setup's iterator may serve for one that has replaced it, and then has that one's position.
+        serving = set(map(id, iterators.values()))
+        for iterator, position in reader.old_iterators:
+            if id(iterator) not in serving:
+                if rewinds:
+                    self._rewind_inputs(file for _, file, _ in reader.files)
+                self._go_to(iterator, MISSING, position)
+        return iterators, lost
+
+    def _go_to(self, present: Any, source: Any, position: Any) -> Any:
+        return self.iterators.go_to(present, source, position) if self.iterators else MISSING
+
+    def _rewind_inputs(self, files: Iterable[Any]) -> None:
+        """Returns the baseline's RNGs and these files to the state with which the setup's iterators have begun."""
+        for file in files:
+            if (node := self.baseline.node_of(file)) and (position := self._files.get(node)) is not None:
+                input_files.seek(file, position)
+        for watch in self.baseline.watches.all.values():
+            if is_generator(type(watch.get())):
+                set_state(watch.get(), watch.first_sign)
 
     def not_restored(self, state: Mapping[str, Any]) -> list[str]:
         """Returns the variables that differ from the snapshot right after `load`, except those that it reported."""
@@ -332,7 +381,13 @@ class Variables:
                 pairs = zip(keys, values, strict=True) if removed is not None else ()
                 left |= {(*path, part, key) for key, value in pairs if type(value) is tuple and value[0] == "left"}
             VariableReader(self.baseline, later, {}).apply(only=left)
-        VariableReader(self.baseline, small, {}).apply()
+        reader = VariableReader(self.baseline, small, {})
+        reader.apply()
+        iterators, _ = self._move_iterators(reader, rewinds=False)
+        if iterators or reader.old_iterators:
+            reader = VariableReader(self.baseline, small, iterators)
+            reader.apply()
+        reader.seek_files()
 
     def keep_new_numbers(self, saved: Mapping[str, Any], but: Iterable[object]) -> list[tuple[str, Any, Any]]:
         """Resets the numbers that this setup has made differently from the one that has ``saved`` these variables.
@@ -405,7 +460,7 @@ class Variables:
             for variables in self.baseline.variables().values()
             for name, thing in variables.items()
             if self.baseline.node_of(thing) and id(thing) not in but and kinds.kind_of(thing) is Kind.ITERATOR
-            if not (self.iterators and self.iterators.position_of(thing))
+            if not (self.iterators and watcher_of(thing)) and not self._position_of(thing)
             if not kinds.restarts_at_iter(thing)
             if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
         }
@@ -435,8 +490,8 @@ def _is_other_number(before: float, now: object) -> bool:
 def _suspect_inputs(paths: Iterable[Path]) -> None:
     SUSPECTS.add_possible(
         map(shown, paths),
-        "snapshots don't contain the position of a queue, pipe or file. If the loop's body takes data from there, a "
-        "failure can change the result. A DataLoader keeps its position",
+        "snapshots don't contain the position of a queue, a pipe, or a text file that is compressed and iterated or "
+        "that another thread may read. If the loop's body takes data from there, a failure can change the result",
     )
 
 

@@ -9,13 +9,14 @@ new      number                        an entry of "nodes", which several values
 left     size                          stays as the new process has it. With None, nothing is lost by that
 =======  ============================  ======================================================================
 
-A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "no_grad", "subclass" or
-"object"; the methods of `VariableWriter` show the rest. The result has these keys:
+A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "file", "memmap",
+"no_grad", "subclass" or "object"; the methods of `VariableWriter` and ``input_files`` show the rest. The result has
+these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
          removed keys. These are None if the keys are all that it has, and the keys are None for a sequence
-data     for each old tensor, array, generator, iterator or shuffled list: its path, and its present state
+data     for each old tensor, array, generator, iterator, input file or shuffled list: its path, and its state
 nodes    as above
 tensors  by number
 shared   only if a node is a part of an optimizer's state: by its number, the optimizer's name, the index of
@@ -42,7 +43,7 @@ from torch.utils.hooks import RemovableHandle
 
 from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
-from seamark._state.variables import functions, kinds
+from seamark._state.variables import functions, input_files, kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Path
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
@@ -93,7 +94,7 @@ class VariableWriter:
     Attributes:
         left: maps the path of each incompletely saved value to the reason and a signature for detecting changes.
         sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
-        inputs: the paths of variables that refer to a new queue, pipe or input file.
+        inputs: the paths of variables that refer to a queue, a pipe or an input file whose position is not saved.
     """
 
     def __init__(
@@ -173,6 +174,15 @@ class VariableWriter:
     def add_iterator(self, path: Path, position: Any) -> None:
         """Adds an iterator of the baseline."""
         self._data.append((path, ("iterator", None, position)))
+
+    def add_file(self, path: Path, file: Any) -> None:
+        """Adds an input file of the baseline."""
+        if self._left_out.covers_path(path):
+            return
+        if node := input_files.packed_file(file):
+            self._data.append((path, node))
+        else:
+            self.inputs.append(path)
 
     def _wanted(self, place: Path, keys: list[Any]) -> list[Any]:
         """Returns the keys that the user has not left out, so that the others cost no time and cause no warning."""
@@ -256,6 +266,10 @@ class VariableWriter:
             return _atom(thing)
         if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
             return "old", old.path
+        if kind is Kind.OF_PROCESS and not self._baseline.is_closed(thing) and (node := _node_of_input(thing)):
+            self._written[id(thing)] = len(self._nodes), thing
+            self._nodes.append(node)
+            return "new", len(self._nodes) - 1
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)
         if is_of_process or self._baseline.is_closed(thing):
@@ -366,6 +380,12 @@ def _atom(thing: Any) -> tuple[Any, ...]:
     if isinstance(thing, enum.Enum):
         return "atom", "enum", (*class_name(thing), thing.name)
     return next(("atom", name, plain(thing)) for name, (kind, plain, _) in ATOMS.items() if isinstance(thing, kind))
+
+
+def _node_of_input(thing: Any) -> tuple[Any, ...] | None:
+    if issubclass(type(thing), np.memmap):
+        return input_files.packed_memmap(thing)
+    return input_files.packed_file(thing) if input_files.is_input_file(thing) else None
 
 
 def _is_plain_subclass(thing: Any) -> bool:

@@ -326,7 +326,7 @@ class FitLoop:
         return {
             "progress": self._progress.packed(),
             "epoch_begin": self._epoch_begin,
-            "loaders": self._loaders.packed(),
+            "loaders": self._loaders.packed(has_ended=self._adapter.has_ended),
             "hyperparameters": self._hyperparameters(),
             "first hyperparameters": self._first_hyperparameters,
         }
