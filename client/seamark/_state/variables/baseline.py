@@ -29,8 +29,9 @@ from seamark._state.variables.model_search import MOST_FIELDS, ModelSearch, is_m
 from seamark._state.variables.scopes import Scopes, Variables
 from seamark._state.variables.watches import MOST_SMALL, DataWatch, LongWatch, Watches, is_small
 from seamark._torch.data_loader import PRIVATE_ITERATOR
+from seamark._torch.fsdp1 import internals_of
 from seamark._torch.hooks import never_compiled
-from seamark._torch.modules import INTERNALS, STRUCTURE, SUBMODULES, has_reducer
+from seamark._torch.modules import STRUCTURE, SUBMODULES, has_reducer
 from seamark._torch.tensors import is_sharded
 
 LONG = 256
@@ -383,7 +384,7 @@ class Baseline:
             has_buckets = ("reducer" in names and has_reducer(thing)) or is_from(thing, DATA_PARALLEL)
             if id(thing) in self._wrappers or has_buckets:
                 return _AllBut(STRUCTURE)
-            return INTERNALS
+            return internals_of(thing)
         return (PRIVATE_ITERATOR,) if issubclass(kind, DataLoader) else ()
 
     # --- the changes ---------------------------------------------------------------------------------------

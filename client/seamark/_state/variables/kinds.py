@@ -191,9 +191,8 @@ def is_compiled(thing: Any) -> bool:
 
 
 def _is_layer_or_sampler(kind: type) -> bool:
-    """Whether ``kind`` is a sampler or a plain module. FSDP1 and TorchScript modules store tensors differently."""
-    is_special = issubclass(kind, torch.jit.ScriptModule) or kind.__name__ == "FullyShardedDataParallel"
-    return issubclass(kind, nn.Module | Sampler) and not is_special
+    """Whether ``kind`` is a sampler or a plain module. TorchScript modules store tensors differently."""
+    return issubclass(kind, nn.Module | Sampler) and not issubclass(kind, torch.jit.ScriptModule)
 
 
 def is_input(thing: Any) -> bool:
