@@ -25,15 +25,24 @@ class Adapter(NamedTuple):
     options: tuple[str, ...]
     steps: int = 48
     reference: list[Path] | None = None
+    ranks: int = 2
 
 
 def unchanged(script: str, module: str) -> Adapter:
     return Adapter([SCRIPTS / script], ("--auto-resume", "--preload", f"numpy,torch,torch._dynamo,{module}"))
 
 
+def with_fsdp1(*arguments: str, ranks: int = 2) -> Adapter:
+    adapter = unchanged("fsdp1_loop.py", "torch.distributed.fsdp")
+    return adapter._replace(command=[*adapter.command, *arguments], ranks=ranks)
+
+
 ADAPTERS = {
     "custom": Adapter([SCRIPTS / "custom_loop.py"], ("--auto-resume",)),
     "track": Adapter([SCRIPTS / "tracked_loop.py"], (), reference=[SCRIPTS / "custom_loop.py"]),
+    "fsdp1": with_fsdp1("full", "flat", "float32"),
+    "fsdp1-mixed": with_fsdp1("full", "original", "bfloat16"),
+    "fsdp1-hybrid": with_fsdp1("hybrid", "flat", "bfloat16", ranks=4),
     "transformers": unchanged("transformers_trainer.py", "transformers.trainer"),
     "lightning": unchanged("lightning_trainer.py", "lightning.pytorch"),
     "deepspeed": unchanged("deepspeed_loop.py", "torch.utils.cpp_extension,deepspeed"),
@@ -47,7 +56,7 @@ def job_of(adapter: Adapter, out: Path, faults: str) -> tuple[tuple[str, ...], d
     arguments = (str(out), faults, *map(str, adapter.command))
     out.mkdir(exist_ok=True)
     script = {"script": WITH_FAULTS, "arguments": arguments, "prefix": ("env", "--chdir", str(out))}
-    return ("--nproc-per-node", "2", *adapter.options), script
+    return ("--nproc-per-node", str(adapter.ranks), *adapter.options), script
 
 
 def run_job(home: Path, adapter: Adapter, out: Path, faults: str, code: int = 0) -> str:
@@ -104,9 +113,9 @@ def check_failures(home: Path, adapter: Adapter) -> None:
     terminal += run_job(home / "3", adapter, out, faults)
 
     assert len(list(out.glob("fault_*"))) == faults.count(":"), terminal
-    plain = train_plainly(home / "plain", adapter.reference or adapter.command, timeout=TIMEOUT)
+    plain = train_plainly(home / "plain", adapter.reference or adapter.command, ranks=adapter.ranks, timeout=TIMEOUT)
     assert results(out) == results(plain)
-    for rank in range(2):
+    for rank in range(adapter.ranks):
         first, *later = spans(out, plain, rank)
         after_sigterm, after_kill, after_exception, on_new_host, *after_the_end = later
         assert after_sigterm.start == first.stop, "SIGTERM loses no step"

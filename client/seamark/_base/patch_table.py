@@ -157,9 +157,8 @@ TEMPORARY = (
           "Take and restore snapshots, and follow validation and checkpoints."),
     Patch(f"{_LIGHTNING}.callbacks.Checkpoint.on_exception", "_auto/trainers/lightning/snapshots.py", When.AUTO,
           "Avoid saving a state that Seamark has rejected."),
-    Patch(f"torch.optim.Optimizer.add_param_group {_LIGHTNING}.Trainer.num_sanity_val_steps",
-          "_auto/trainers/lightning/snapshots.py", When.RESUME,
-          "Avoid adding parameter groups twice, and skip the sanity check with FSDP."),
+    Patch("torch.optim.Optimizer.add_param_group", "_auto/trainers/lightning/snapshots.py", When.RESUME,
+          "Avoid adding parameter groups twice."),
     Patch(f"{_LIGHTNING}.trainer.connectors.{{signal_connector._SignalConnector.register_signal_handlers,"
           "checkpoint_connector._CheckpointConnector._restore_modules_and_callbacks}",
           "_auto/trainers/lightning/loop.py", When.AUTO,

@@ -145,8 +145,14 @@ class Buffers:
         return not torch.equal(kept.view(bits), buffer.detach().view(bits))
 
     def _is_cache(self, key: Key, buffer: torch.Tensor) -> bool:
-        fits = key in self._committed and _layout(self._committed[key]) == _layout(buffer)
+        kept = self._committed.get(key)
+        fits = kept is not None and (_layout(kept) == _layout(buffer) or self._is_cast(kept, buffer))
         return not fits and not self._is_persistent(key)
+
+    def _is_cast(self, first: torch.Tensor, second: torch.Tensor) -> bool:
+        """Whether two tensors may be one buffer of a snapshot, before and after FSDP1's first forward pass casts it."""
+        are_floats = all(type(each) is torch.Tensor and each.is_floating_point() for each in (first, second))
+        return are_floats and first.shape == second.shape and not self._keeps_values
 
     def _is_persistent(self, key: Key) -> bool:
         module, name = self._owner(key)
@@ -161,6 +167,8 @@ class Buffers:
         buffer = own_buffers(module).get(name)
         if value is not None and buffer is not None and _layout(value) == _layout(buffer):
             buffer.detach().copy_(value)
+        elif value is not None and buffer is not None and self._is_cast(buffer, value):
+            buffer.data = value.to(buffer.device, copy=True)
         else:
             own_buffers(module)[name] = None if value is None else value.to(self._device(key), copy=True)
 

@@ -34,8 +34,9 @@ class Gradients:
         self._wrappers = wrappers
         self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
         self._parameters = [(self._names[id(parameter)], parameter) for parameter in state.all_parameters()]
-        self._used: dict[str, weakref.ref[torch.Tensor]] = {}
-        """By parameter, the gradient that an update of the last step has used."""
+        self._flat = state.flat.ids()
+        self._used: dict[str, weakref.ref[Any]] = {}
+        """By parameter, the `_identity` of the gradient that an update of the last step has used."""
         self._deleted: set[str] = set()
         self._reused: set[str] = set()
         self._stepped: list[Any] = []
@@ -51,7 +52,7 @@ class Gradients:
         self.has_updated = bool(stepped) or self.updates_in_each_step or not self._optimizers
         for name, parameter in self._parameters if self._used else ():
             if name in self._used:
-                is_same = parameter.grad is not None and parameter.grad is self._used[name]()
+                is_same = parameter.grad is not None and self._identity(parameter) is self._used[name]()
                 (self._reused if is_same else self._deleted).add(name)
         self._used, self._stepped, self._count = {}, stepped, self._count + 1
         if self._count <= OBSERVED_STEPS:
@@ -62,10 +63,15 @@ class Gradients:
         stepped += [wrapper for wrapper in self._wrappers if wrapper.optim in stepped]
         updated = (parameter for optimizer in stepped for parameter in parameters_of(optimizer))
         self._used |= {
-            self._names[id(parameter)]: weakref.ref(parameter.grad)
+            self._names[id(parameter)]: weakref.ref(self._identity(parameter))
             for parameter in updated
             if parameter.grad is not None and id(parameter) in self._names
         }
+
+    def _identity(self, parameter: Any) -> object:
+        """Returns an object that stays the same while a parameter's gradient is accumulated."""
+        # FSDP1 makes a new tensor of the same memory in each backward pass.
+        return parameter.grad.untyped_storage() if id(parameter) in self._flat else parameter.grad
 
     def keep_all(self) -> None:
         """Saves all gradients from now on.
@@ -77,7 +83,8 @@ class Gradients:
     @property
     def are_hidden(self) -> bool:
         """Whether FSDP or Megatron may be holding accumulated gradients outside of ``parameter.grad``."""
-        return (self._state.is_sharded and not self.has_updated) or self._state.megatron.hide_gradients
+        state = self._state
+        return (state.is_sharded and not self.has_updated) or state.flat.are_whole or state.megatron.hide_gradients
 
     def packed(self) -> dict[str, Any]:
         """Returns the gradients that a later step may use, for ``Metadata.gradients``."""

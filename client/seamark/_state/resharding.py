@@ -6,7 +6,7 @@ Each saved shard records its offsets in the full tensors, and is copied wherever
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ import torch
 from seamark._state.checksums import checksum
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED
 from seamark._state.state_dicts import has_torch_format
+from seamark._torch.modules import public_name
 from seamark._torch.tensors import offset_of
 
 
@@ -38,7 +39,7 @@ class NewPart:
         """Copies the data that this rank needs from one saved shard.
 
         Raises:
-            Indivisible: the shard has no offsets, because an older Seamark saved it, or it belongs to another model.
+            Indivisible: the shard has no offsets, because it is of FSDP1, of an older Seamark, or of another model.
         """
         for name, value in saved.items():
             if name + OFFSETS in self._wanted:
@@ -87,6 +88,11 @@ class NewPart:
     ) -> None:
         """Copies the overlap of a saved tensor into ``into[field]``, which is shaped like parameter ``key``."""
         name = f"{model}.{key}"
+        if _is_flat(saved, model, key) or _is_flat(self._wanted, model, key):
+            raise Indivisible(
+                f"the saved state can't be resharded, because FSDP1 has flattened {public_name(name)}: continue with "
+                "as many ranks as before"
+            )
         if field not in values or key not in saved.get(model + OFFSETS, {}):
             raise Indivisible(
                 f"the saved state can't be resharded: it does not tell where its part of {name} begins. Continue with "
@@ -107,6 +113,11 @@ class NewPart:
         self._missing[id(into[field])] = name, self._missing[id(into[field])][1] - copied
 
 
+def _is_flat(state: Mapping[str, Any], model: str, key: str) -> bool:
+    """Whether a state has a parameter without an offset, although it has offsets."""
+    return key in state.get(model, ()) and model + OFFSETS in state and key not in state[model + OFFSETS]
+
+
 def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, source_at: Sequence[int]) -> int:
     """Copies the elements that two parts of a tensor have in common; returns their number."""
     here, there = [], []
@@ -121,6 +132,6 @@ def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, so
     return int(part.numel())
 
 
-def offsets(parameters: Mapping[str, Any]) -> dict[str, list[int]]:
-    """Returns the offset of this rank's shard in each parameter."""
-    return {key: offset_of(parameter) for key, parameter in parameters.items()}
+def offsets(parameters: Mapping[str, Any], but: Container[int] = ()) -> dict[str, list[int]]:
+    """Returns the offset of this rank's shard in each parameter, except for the ids in ``but``."""
+    return {key: offset_of(parameter) for key, parameter in parameters.items() if id(parameter) not in but}

@@ -35,8 +35,9 @@ from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
+from seamark._torch.fsdp1 import FlatParameters
 from seamark._torch.group import gather, own_rank, world_size
-from seamark._torch.modules import all_buffers, non_persistent_buffers
+from seamark._torch.modules import all_buffers, non_persistent_buffers, own_parameters
 from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.hangs.stall_timeouts import PAUSES
@@ -102,6 +103,7 @@ class TrackedState(LoopState):
         """Picks up new DDP wrappers and checks for parameters replaced since ``track`` or the previous loop."""
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
+        self.state.flat.register_shards()
         for name, model in self.state.models():
             known = self.state.parameters[name]
             present = [key for key in map(id, model.parameters()) if key not in self._left_out]
@@ -132,6 +134,10 @@ class TrackedState(LoopState):
         plain = [optimizer.state for optimizer in variables.optimizers.values()]
         of_parameters = [entry for found in plain for entry in found.values()]
         variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
+        views = list(state.flat.views())
+        for layer, name in views:
+            variables.baseline.leave_out_attribute([layer], name)
+        variables.baseline.leave_out({id(own_parameters(layer)) for layer, _ in views})
         variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])
         self._leave_out_scalers()
 
@@ -196,8 +202,7 @@ class TrackedState(LoopState):
     def load(self, saved: Mapping[str, Any], where: str) -> None:
         """Loads a packed state without keeping references to its tensors. Must be called on all ranks."""
         self._ddp.find_wrappers()
-        _reshard(self.state.objects)
-        self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
+        self._before_load(saved)
         PAUSES.add_pause(metadata(saved).get("longest_pause", 0.0))
         expect_workers(metadata(saved).get("workers"))
         is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
@@ -210,6 +215,12 @@ class TrackedState(LoopState):
         for stages in self.state.scaler_stages():
             stages.clear()
         self._leave_out_scalers()
+
+    def _before_load(self, saved: Mapping[str, Any]) -> None:
+        """Drops the whole weights that a forward pass has gathered, which would hide the loaded shards."""
+        _reshard(self.state.objects)
+        self.state.flat.free_whole_weights()
+        self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
 
     def not_restored(self, saved: Mapping[str, Any]) -> list[str]:
         """Right after `load`, captures the state again, and returns the names of the objects that differ."""
@@ -234,8 +245,7 @@ class TrackedState(LoopState):
 
     def preview(self, saved: Mapping[str, Any]) -> None:
         """Loads only the weights, buffers, dicts and lists, for the code that runs before the resumed loop."""
-        _reshard(self.state.objects)
-        self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
+        self._before_load(saved)
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
@@ -348,6 +358,7 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
         "wrappers": [path for path, layer in layers if isinstance(layer, DistributedDataParallel | nn.DataParallel)],
         "left out": sum(key in left_out for key in first),
         "sharded buffers": any(map(is_sharded, all_buffers(model))),
+        "flattened": not FlatParameters([model]).have_original_shapes,
     }
 
 

@@ -27,6 +27,8 @@ from seamark._state.state_dicts import (
 )
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
+from seamark._torch.fsdp1 import FlatParameters
+from seamark._torch.group import own_rank
 from seamark._torch.modules import all_buffers, scaler_stages
 from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
 from seamark._worker.activity.updates import UPDATES
@@ -47,6 +49,9 @@ class TrainingState:
     def __init__(self, objects: Mapping[str, Any], given_by: str = BUILD, left_out: Container[int] = ()) -> None:
         _check(objects, given_by)
         self.objects = dict(objects)
+        self.flat = FlatParameters(model for _, model in self.models())
+        """The parameters that FSDP1 manages."""
+        self.flat.register_shards()
         self.settings = Settings(self.objects)
         self._first_tensors = FirstTensors(self.objects)
         self._stateful = {
@@ -71,7 +76,7 @@ class TrainingState:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}
         gpu.note_model(self.all_parameters())
         self.shard = self._find_shard()
-        """This rank's coordinates in the sharded mesh dimensions; empty if the model is not sharded."""
+        """This rank's coordinates in the sharded mesh dimensions, or under FSDP1 its rank. Empty without sharding."""
         self.buffers = Buffers(dict(self.models()), keeps_values=given_by == BUILD)
         modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
         self._in_modules = {
@@ -82,7 +87,7 @@ class TrainingState:
         """Module state other than parameters and buffers: extra state and metric accumulators."""
         self._metrics = {f"{path}.metric_state": metric for path, module in modules if (metric := as_metric(module))}
         self._in_modules |= self._metrics
-        self.is_sharded = any(is_sharded(weight) for _, _, weight in self._all_parameters())
+        self.is_sharded = bool(self.flat) or any(is_sharded(weight) for _, _, weight in self._all_parameters())
         """Whether any parameter is sharded. If so, the objects refer to process groups and can't outlive them."""
         self.megatron = MegatronModels()
         self._offsets: dict[str, dict[str, list[int]]] = {}
@@ -123,6 +128,9 @@ class TrainingState:
         )
 
     def _find_shard(self) -> tuple[int, ...]:
+        if self.flat:
+            # Each wrapper may have its own strategy and process group.
+            return (own_rank(),)
         found: dict[str, int] = {}
         for _, _, parameter in self._all_parameters():
             if is_sharded(parameter):
@@ -240,7 +248,9 @@ class TrainingState:
     def described(self) -> PackedState:
         """The entries that say where each shard begins, and which parameters each optimizer has."""
         # For sharded tensors, they take longer than all the rest.
-        self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
+        if not self._offsets:
+            unplaced = self.flat.ids(only_sharded=True)
+            self._offsets = {name + OFFSETS: offsets(found, unplaced) for name, found in self.parameters.items()}
         names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
         return self._offsets | {
             name + OPTIMIZED: [names.get(id(parameter), ["", ""]) for parameter in parameters_of(optimizer)]

@@ -75,6 +75,8 @@ class SavedModel:
             raise CheckpointError(
                 f"{name} has sharded buffers, which can't be merged because their offsets were not saved"
             )
+        if facts.get("flattened"):
+            raise CheckpointError(f"FSDP1 has flattened the parameters of {name}. Resume the script, and save there")
         if facts.get("left out") and "_Partitions" in described.get("objects", {}).values():
             raise CheckpointError(f"DeepSpeed has the trained parameters of {name} in its own format")
         self._warn(state, name, facts)

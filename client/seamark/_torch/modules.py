@@ -21,6 +21,7 @@ WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module", "_
 
 own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """Returns a module's own buffer dict. Unlike ``named_buffers``, it is mutable and includes None entries."""
+own_parameters: Callable[[Any], dict[str, Any]] = attrgetter("_parameters")
 non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
 all_buffers: Callable[[Any], Iterable[Any]] = nn.Module.buffers
 """Returns the buffers of a module and its submodules.

@@ -1,4 +1,4 @@
-"""What the scripts of all adapters share: six epochs of eight steps on two ranks, with a state that is slow to copy."""
+"""What the scripts of all adapters share: six epochs of eight steps, with a state that is slow to copy."""
 
 import json
 import os
@@ -34,7 +34,7 @@ class Net(nn.Module):
 
 
 def make_loader():
-    return DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS))
+    return DataLoader(ROWS, 8 // int(os.environ["WORLD_SIZE"]), sampler=DistributedSampler(ROWS))
 
 
 def make_optimizer(model):

@@ -72,9 +72,6 @@ class Start:
 
     def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
         """Builds the run's tracked state. Raises `Unsupported` if the run cannot be snapshotted."""
-        kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
-        if "FullyShardedDataParallel" in kinds:
-            raise Unsupported("it uses FSDP1")
         if problem := megatron.unknown(self._named(nn.Module).values()):
             raise Unsupported(problem)
         if self._is_lazy:
@@ -88,6 +85,8 @@ class Start:
             problem = str(error)
         if problem:
             raise Unsupported(f"a part of its state can't be saved ({problem})")
+        if state.state.flat.are_in_use:
+            raise Unsupported("its optimizer steps inside of FSDP1's backward pass or summon_full_params")
         if self.has_missed(optimizer, state):
             raise Unsupported(f"no variable of the script refers to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.

@@ -183,7 +183,6 @@ class TrainerAdapter:
         frozen: Iterable[torch.Tensor] = (),
         left_out: Iterable[int] = (),
         managed: Sequence[object] = (),
-        shard: tuple[int, ...] = (),
         loader: object = None,
     ) -> None:
         """Looks for a saved state and starts tracking.
@@ -200,7 +199,6 @@ class TrainerAdapter:
             frozen: weights that snapshots omit, because the script reloads them after a failure.
             left_out: the ids of other parameters to omit from the models' state, because another object saves them.
             managed: objects to ignore when saving attributes, whichever attribute refers to them.
-            shard: identifies this rank's shard, if the parameters are sharded but are not DTensors.
             loader: the training data loader. Its length is part of the run's fingerprint.
 
         Raises:
@@ -219,8 +217,6 @@ class TrainerAdapter:
                 built = describe(self._script, objects, state.state.settings.first, {"the loader": loader})
         if self._script:
             self._script.begin_training()
-        if shard:
-            state.state.shard, state.state.is_sharded = shard, True
         self.lifecycle.find_state(
             state,
             max_overhead=self._max_overhead,

@@ -187,10 +187,7 @@ class FitLoop:
         """Installs the snapshot hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
         self._fetcher = _Fetcher(self._next_batch)
-        # After a validation, FSDP1 keeps whole weights, and would not see that the shards have been loaded.
-        is_unchecked = self._has_state and _is_a(trainer.strategy, "FSDPStrategy")
         with (
-            replaced(trainer, **({"num_sanity_val_steps": 0} if is_unchecked else {})),
             wrapped(fit_loop, on_run_start=self._start, on_advance_start=self._start_epoch, on_run_end=self._end),
             wrapped(fit_loop.epoch_loop, advance=self._advance),
             wrapped(trainer.strategy, validation_step=self._validate),
@@ -227,9 +224,7 @@ class FitLoop:
             # With manual optimization, global_step counts the step of each optimizer.
             step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
             objects, holders = self._objects(), self._holders()
-        # Outside of a step, the parameters of FSDP1 are plain tensors with this rank's part.
-        shard = (own_rank(),) if _is_a(trainer.strategy, "FSDPStrategy") else ()
-        adapter.begin(name, step, objects, holders, self._beside, shard=shard, loader=trainer.train_dataloader)
+        adapter.begin(name, step, objects, holders, self._beside, loader=trainer.train_dataloader)
         if self._left_out and adapter.saved is None:
             cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
             with explained():
