@@ -3,8 +3,8 @@
 Processes and the kernel: ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``, ``scheduling``,
 ``system_calls`` and ``timers``.
 
-Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``main_script``,
-``patch_table``, ``patching``, ``source_files`` and ``user_code``.
+Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``logger_packages``,
+``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``nccl_files``,
 ``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.

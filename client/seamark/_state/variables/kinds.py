@@ -30,6 +30,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from seamark._base.logger_packages import is_logger_class
 from seamark._base.user_code import has_hooks, is_users_class, is_users_function
 from seamark._state.megatron import DATA_PARALLEL
 from seamark._state.random_numbers import is_generator
@@ -160,7 +161,7 @@ def _kind_of_class(kind: type) -> Kind | None:
     if has_contents and (is_users_class(kind) or is_environment(kind)):
         return Kind.OPEN
     is_internal = package == "torch" and not module.startswith("torch.distributions.")
-    if _is_standard(kind) or is_internal or hasattr(kind, "__del__"):
+    if _is_standard(kind) or is_internal or is_logger_class(kind) or hasattr(kind, "__del__"):
         return Kind.OF_PROCESS
     return _NEEDS_A_LOOK if has_contents else Kind.CLOSED
 
