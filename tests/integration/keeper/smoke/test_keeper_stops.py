@@ -279,3 +279,36 @@ def test_a_keeper_that_was_killed_a_moment_ago_cannot_be_asked_to_stop(directory
         session.client.close()
 
     play(scenario())
+
+
+# Like W&B's process, this logger has a session of its own, and writes at SIGTERM only if its parent is still there.
+WITH_LOGGER = """
+    import os, signal, subprocess, sys
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    print(0, os.getpid())
+    subprocess.Popen([sys.executable, "-m", "wandb", str(os.getpid())], cwd=sys.argv[1], start_new_session=True)
+    signal.pause()
+"""
+LOGGER = """\
+import os, pathlib, signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+pathlib.Path("ready").touch()
+signal.sigwait([signal.SIGTERM])
+time.sleep(0.3)
+if os.getppid() == int(sys.argv[1]):
+    pathlib.Path("points").touch()
+"""
+
+
+def test_a_restart_without_grace_lets_a_logger_finish_before_its_worker_is_killed(directory: Path) -> None:
+    async def scenario() -> None:
+        async with keeper(directory) as session:
+            (directory / "wandb.py").write_text(LOGGER)
+            await session.start("worker", session.script(WITH_LOGGER), str(directory))
+            await until((directory / "ready").exists, "the logger to start")
+            assert await session.client.stop(0, final=False) == []
+            assert (await session.next_exit()).status == -signal.SIGKILL
+            assert (directory / "points").exists()
+
+    play(scenario())

@@ -27,6 +27,7 @@ from seamarkd.agent.keeper.server.cleanup import (
 from support.agent_bench import spec
 
 TERM, KILL, CONT = signal.SIGTERM, signal.SIGKILL, signal.SIGCONT
+STOP = signal.SIGSTOP
 AGENT_ADDRESS = "ipc:///run/user/1/seamark/agent"
 
 
@@ -264,3 +265,36 @@ def test_a_resource_tracker_is_killed_last() -> None:
     stop, alive = Stop(10.0, final=False), Alive({7}, set(), {7: 7, 8: 7}, cleaners={8})
     assert stop.signals(10.0, alive) == [Signal(7, signal.SIGKILL)]
     assert stop.signals(11.0, alive) == [Signal(7, signal.SIGKILL), Signal(8, signal.SIGKILL)]
+
+
+WITH_LOGGER = Alive({10, 20}, set(), {10: 10, 11: 10, 12: 12, 13: 12, 20: 20}, loggers={12: 10, 13: 12})
+"""Two workers. The first has a child, and a logger in a session of its own, which has a helper."""
+
+
+@pytest.mark.parametrize(("final", "limit"), [(False, 5.0), (True, LEFTOVER_GRACE_SECONDS)])
+def test_a_logger_finishes_beside_its_frozen_worker_within_a_limit(final: bool, limit: float) -> None:
+    stop = Stop(100.0, final, logger_timeout=5.0)
+    killed = [Signal(11, KILL), Signal(20, KILL)]
+    assert stop.signals(100.0, WITH_LOGGER) == [Signal(10, STOP), Signal(12, TERM), Signal(13, TERM), *killed]
+    assert stop.signals(99.9 + limit, WITH_LOGGER) == killed
+    assert stop.signals(100.1, Alive({10}, set(), {10: 10})) == [Signal(10, KILL)]
+    assert stop.signals(100.0 + limit, WITH_LOGGER) == [Signal(pid, KILL) for pid in (10, 11, 12, 13, 20)]
+
+
+def test_in_the_grace_period_a_logger_serves_its_worker_until_that_exits() -> None:
+    stop = Stop(100.0, final=True, logger_timeout=5.0)
+    assert stop.signals(90.0, WITH_LOGGER) == []
+    assert stop.signals(91.0, Alive(set(), set(), {12: 12}, loggers={12: 1})) == [Signal(12, TERM)]
+
+
+def test_without_a_time_for_loggers_they_end_like_other_processes() -> None:
+    stop = Stop(100.0, final=False)
+    assert stop.signals(90.0, WITH_LOGGER) == [Signal(12, TERM), Signal(13, TERM)]
+    assert stop.signals(100.0, WITH_LOGGER) == [Signal(pid, KILL) for pid in (10, 11, 12, 13, 20)]
+
+
+def test_a_replacement_gives_a_logger_more_time_than_other_leftovers() -> None:
+    waiting, time_to_finish = WaitingWorkers(), {1: 0.0, 2: 5.0}.__getitem__
+    waiting.add(NEW, 100.0, released=True)
+    assert waiting.signals(100.0 + LEFTOVER_GRACE_SECONDS, [1, 2], time_to_finish) == [Signal(1, KILL)]
+    assert waiting.signals(105.0, [2], time_to_finish) == [Signal(2, KILL)]

@@ -41,11 +41,23 @@ def is_dying(pid: int) -> bool:
     return any(int(mask, 16) & _SIGKILL_PENDING for mask in masks)
 
 
-def is_resource_tracker(pid: int) -> bool:
-    """Whether the process is multiprocessing's resource tracker, which cleans up /dev/shm after its users exit."""
+def command_of(pid: int) -> list[str]:
+    """The command line of a process. It is empty if the process exits or is gone."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
-        return b"from multiprocessing.resource_tracker import main" in file.read()
-    return False
+        return os.fsdecode(file.read()).split("\0")
+    return []
+
+
+def parent_of(pid: int) -> int:
+    """The PID of a process's parent; 0 if the process is gone."""
+    with contextlib.suppress(OSError):
+        return int(stat_fields(pid)[1])
+    return 0
+
+
+def is_resource_tracker(command: Sequence[str]) -> bool:
+    """Whether a command is multiprocessing's resource tracker, which cleans up /dev/shm after its users exit."""
+    return any("from multiprocessing.resource_tracker import main" in word for word in command)
 
 
 def ignores(pid: int, number: int) -> bool:

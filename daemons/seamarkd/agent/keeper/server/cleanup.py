@@ -8,13 +8,15 @@ worker runs, two kinds of them are ended:
 
 In the fork server, a slot is the name of a member of the job. Background processes of a worker that ended with 0 keep
 running until its slot is filled again, as under torchrun.
+
+The process of a logger, such as W&B, holds points that no resume logs again. It gets a bounded time to write them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from signal import SIGCONT, SIGINT, SIGKILL, SIGTERM
+from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -92,10 +94,16 @@ class WaitingWorkers:
             if mark in self._failed or (marks.slot_of(mark) in slots and mark not in spared)
         ]
 
-    def signals(self, now: float, leftovers: Collection[int]) -> list[Signal]:
-        """Return the signals due for leftover processes: SIGTERM first, and SIGKILL after the grace period."""
+    def signals(
+        self, now: float, leftovers: Collection[int], time_to_finish: Callable[[int], float] = lambda _: 0.0
+    ) -> list[Signal]:
+        """Return the signals due for leftover processes: SIGTERM first, and SIGKILL after the grace period.
+
+        ``time_to_finish`` returns the grace period of a process that needs a longer one, as a logger does.
+        """
         if now >= self._kill_at:
-            return [Signal(pid, SIGKILL) for pid in leftovers]
+            waited = now - self._kill_at + LEFTOVER_GRACE_SECONDS
+            return [Signal(pid, SIGKILL) for pid in leftovers if waited >= time_to_finish(pid)]
         new = [pid for pid in leftovers if pid not in self._asked]
         self._asked.update(new)
         # A stopped process handles SIGTERM only once it continues.
@@ -126,6 +134,7 @@ class Alive(NamedTuple):
         all: every live process: pid → process group. None if there is none, and no zombie either.
         has_launched_ranks: whether a worker has a launcher whose ranks are running.
         cleaners: multiprocessing's resource trackers, which remove the semaphores of killed processes and exit.
+        loggers: the processes of loggers: pid → parent.
     """
 
     workers: Set[int]
@@ -133,6 +142,7 @@ class Alive(NamedTuple):
     all: Mapping[int, int] | None
     has_launched_ranks: bool = False
     cleaners: Set[int] = frozenset()
+    loggers: Mapping[int, int] = MappingProxyType({})
 
     def pids(self, *, stores: bool) -> list[int]:
         """All live processes, with or without the stores."""
@@ -149,6 +159,10 @@ class Stop:
     """Process ids that were sent SIGTERM."""
     hasty: bool = False
     """Whether the stop is urgent. If so, failed workers are killed in their destructors unless they have work left."""
+    logger_timeout: float = 0.0
+    """The seconds beyond the deadline in which loggers may finish. With 0, they end like other processes."""
+    _frozen: set[int] = field(default_factory=set)
+    """PIDs of the processes that were sent SIGSTOP in place of SIGKILL, until their loggers have finished."""
     _launchers: set[int] = field(default_factory=set)
     """PIDs of launcher workers, which receive SIGTERM only after their ranks have exited."""
     _interrupted: set[int] = field(default_factory=set)
@@ -195,16 +209,32 @@ class Stop:
     def signals(self, now: float, alive: Alive) -> list[Signal]:
         """Return the signals due for the remaining processes: SIGTERM before the deadline, and SIGKILL after it."""
         if now >= self.deadline:
-            spared = alive.cleaners if now < self.deadline + LEFTOVER_GRACE_SECONDS else ()
-            return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final) if pid not in spared]
+            return self._signals_after_deadline(now - self.deadline, alive)
         if alive.has_launched_ranks or not self._interrupted.isdisjoint(alive.all or ()):
             return []
         found: list[Signal] = []
+        # A worker may log until it exits, and then finishes its logger itself.
+        in_use = {pid for pid, parent in alive.loggers.items() if parent in (alive.all or ()) and self.logger_timeout}
         for pid, group in (alive.all or {}).items():
-            if pid not in alive.stores | self.asked and (group not in alive.workers or pid in self._launchers):
+            if pid not in alive.stores | self.asked | in_use and (group not in alive.workers or pid in self._launchers):
                 self.asked.add(pid)
                 found.append(Signal(pid, SIGTERM))
         # Workers may need the store for their last checkpoints, so it ends last. It ignores SIGTERM.
         if self.final and not alive.pids(stores=False):
             found += [Signal(pid, SIGKILL, group=True) for pid in alive.stores]
         return found
+
+    def _signals_after_deadline(self, late: float, alive: Alive) -> list[Signal]:
+        spared = set(alive.cleaners if late < LEFTOVER_GRACE_SECONDS else ())
+        found: list[Signal] = []
+        # At the job's end, the host may be about to go, and the emergency checkpoint waits for the workers.
+        limit = min(self.logger_timeout, LEFTOVER_GRACE_SECONDS) if self.final else self.logger_timeout
+        if late < limit:
+            # W&B's process drops its points as soon as it finds its parent gone.
+            parents = {pid for pid in alive.loggers.values() if pid in (alive.all or ()) and pid not in alive.loggers}
+            found += [Signal(pid, SIGSTOP) for pid in sorted(parents - self._frozen)]
+            found += [Signal(pid, SIGTERM) for pid in alive.loggers if pid not in self.asked]
+            self._frozen |= parents
+            self.asked.update(alive.loggers)
+            spared.update(alive.loggers, parents)
+        return found + [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final) if pid not in spared]

@@ -42,6 +42,8 @@ class Launcher:
         self.memory = memory
         self.code = code
         self.writer = Writer(environ, code, memory)
+        self.logger_timeout = 0.0
+        """The seconds in which the process of a logger may finish, as the latest worker's environment says."""
         self._environ = environ
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
@@ -162,6 +164,8 @@ class Launcher:
                 exit_timeout=job_settings.EXIT_TIMEOUT.read_or_default(env),
             )
             undo.pop_all()
+        if record.kind == "worker":
+            self.logger_timeout = job_settings.LOGGER_TIMEOUT.read_or_default(env)
         return record
 
     @staticmethod

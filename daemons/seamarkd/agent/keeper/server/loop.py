@@ -15,6 +15,7 @@ from ..base.memory import announce_interrupt
 from ..base.processes import (
     ReservedDescriptor,
     Signal,
+    command_of,
     descendants,
     ignores,
     is_dying,
@@ -22,6 +23,7 @@ from ..base.processes import (
     kill,
     kill_group,
     lives,
+    parent_of,
     send_signals,
     start_time,
 )
@@ -40,7 +42,7 @@ from ..base.requests import (
 )
 from ..children.child_process import ForkedChild
 from ..imports.preload import Preloaded, has_gpu
-from ..shared import marks, system_calls
+from ..shared import logger_packages, marks, system_calls
 from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
 from .endings import Ending
@@ -303,7 +305,7 @@ class Keeper:
             self._waiting.postpone(now)
         elif self._waiting.blocked:
             leftovers = [pid for pid in self._find_leftovers() if pid not in self._failed_endings()]
-            send_signals(self._waiting.signals(now, leftovers))
+            send_signals(self._waiting.signals(now, leftovers, self._time_to_finish))
             if not has_gpu():
                 # A killed worker runs no code while the kernel frees its memory, so the next one need not wait for
                 # that. With a GPU it must, because it needs the GPU memory of the killed one.
@@ -312,6 +314,9 @@ class Keeper:
                 log_line(f"starting a worker although processes of the previous worker can't be killed: {leftovers}")
         for record in self._waiting.take_ready():
             record.open_gate()
+
+    def _time_to_finish(self, pid: int) -> float:
+        return self._launcher.logger_timeout if logger_packages.is_logger_command(command_of(pid)) else 0.0
 
     def _find_leftovers(self) -> list[int]:
         try:
@@ -456,7 +461,7 @@ class Keeper:
             # The stop ends all workers and their leftovers, so none of them waits any more.
             self._waiting = WaitingWorkers()
             self._search_failed = False
-            self._stop = Stop(deadline, final)
+            self._stop = Stop(deadline, final, logger_timeout=self._launcher.logger_timeout)
             running = self._records.workers() - self._endings.keys()
             if interrupt and announce_interrupt(self._launcher.memory):
                 send_signals(self._stop.interrupt(running, self._reached_by_interrupt(running)))
@@ -488,8 +493,11 @@ class Keeper:
             below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
             if self._writer.pids and not (below or awaited or self._records.living):
                 below = None
-        has_ranks, cleaners = bool(self._records.launched_ranks()), set(filter(is_resource_tracker, below or ()))
-        alive = Alive(self._records.workers() | awaited, self._records.stores(), below, has_ranks, cleaners)
+        workers, has_ranks = self._records.workers() | awaited, bool(self._records.launched_ranks())
+        commands = {pid: command_of(pid) for pid in below or () if pid not in workers}
+        cleaners = {pid for pid, command in commands.items() if is_resource_tracker(command)}
+        loggers = {pid: parent_of(pid) for pid in commands if logger_packages.is_logger_command(commands[pid])}
+        alive = Alive(workers, self._records.stores(), below, has_ranks, cleaners, loggers)
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)

@@ -8,6 +8,7 @@ was installed with this keeper. They may import only the standard library and, b
     debuggers       notices when the user quits a debugger
     init_again      lets a script call `init_process_group` a second time
     job_settings    the job's variables, with their ``setting_types``
+    logger_packages recognizes the processes of loggers
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
     open_files      raises the limit of descriptors, and restores it for workers
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
         code_copy,
         debuggers,
         job_settings,
+        logger_packages,
         main_script,
         marks,
         open_files,
@@ -43,6 +45,7 @@ __all__ = [
     "debuggers",
     "init_again",
     "job_settings",
+    "logger_packages",
     "main_script",
     "marks",
     "open_files",
