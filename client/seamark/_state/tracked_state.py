@@ -25,6 +25,7 @@ from seamark._state.loaders import endless
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.orders import note_first_orders
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
+from seamark._state.logger_flush import LoggerFlush
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.restore_check import is_restored
@@ -83,6 +84,7 @@ class TrackedState(LoopState):
         self._ddp = DdpState(self.state)
         self.variables: Variables | None = None
         """The script's tracked variables; None until `keep_variables` is called."""
+        self._flush_loggers = LoggerFlush(())
         self.unchanged = UnchangedTensors(self.state)
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
@@ -122,6 +124,7 @@ class TrackedState(LoopState):
         variables.has_whole_data_sets = endless.has_data_set_in_process
         for _, loader in variables.baseline.things((DataLoader, Sampler)):
             note_first_orders(loader)
+        self._flush_loggers = LoggerFlush(thing for _, thing in variables.baseline.things(object))
         # The script may have named a model without its wrapper.
         found = variables.baseline.things((nn.Module, torch.optim.Optimizer))
         state.megatron = megatron.MegatronModels([thing for _, thing in found])
@@ -176,6 +179,7 @@ class TrackedState(LoopState):
 
     def for_snapshot(self) -> PackedState:
         generators = own_rank(), world_size(), get_random_numbers()
+        self._flush_loggers()
         packed = self.packed()
         if self.variables:
             others = [packed[name] for name in self.state.names_of_states() if name not in self._of_torch]

@@ -1,17 +1,20 @@
 """The real W&B (offline), MLflow (on SQLite) and Optuna. ``scripts/test-frameworks.sh loggers`` installs them."""
 
+import re
+
 import pytest
 
 from support.spot_machines import saved_steps
 from support.trials import ABORTED, KILLED, SCRIPT, read
+from support.unchanged_scripts import train_with_faults
 
 pytestmark = pytest.mark.timeout(400)
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
 
 
-def restart_and_resume(trial, home, script, set_up, step):
+def restart_and_resume(trial, home, script, set_up, step, end=""):
     script.write_text(
-        f"import os, time\n{set_up}\n" + SCRIPT.replace("finish(model,", f"        {step}\nfinish(model,")
+        f"import os, time\n{set_up}\n" + SCRIPT.replace("finish(model,", f"        {step}\n{end}\nfinish(model,")
     )
     variables = OFFLINE | {"HOME": str(home), "TMPDIR": str(home)}
     orders = [{"kill_at": 9}, {"kill_at": 9}, {"ends_job": True}, {}]
@@ -48,13 +51,99 @@ def test_a_rollback_begins_one_new_wandb_run_or_names_the_lost_points(trial, tmp
     assert (first == second, second) == (bool(arguments), third)
 
 
-def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch):
+IN_RUN_DIRECTORY = """\
+import os, torch, wandb
+from parts import build, update
+
+run = wandb.init()
+table = wandb.Table(columns=["step"])
+model, optimizer = build()
+for step in range(12):
+    update(optimizer, model(torch.randn(4, 4)).square().mean())
+    table.add_data(step)
+    with open(os.path.join(run.dir, "steps.csv"), "a") as file:
+        print(step, file=file)
+    if step in (1, 6):
+        torch.save(step, os.path.join(run.dir, f"model_{step}.pt"))
+assert [torch.load(os.path.join(run.dir, f"model_{step}.pt")) for step in (1, 6)] == [1, 6]
+assert table.get_column("step") == list(range(12))
+with open(os.path.join(run.dir, "steps.csv")) as file:
+    assert list(map(int, file)) == list(range(12))
+run.finish()
+"""
+
+
+def test_the_directory_of_a_wandb_run_has_the_files_of_all_attempts(trial, tmp_path, script):
+    pytest.importorskip("wandb")
+    script.write_text(IN_RUN_DIRECTORY)
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    codes = [trial(tmp_path, script, variables=variables, **order) for order in ({"kill_at": 9}, {"kill_at": 9}, {})]
+    assert codes == [KILLED, KILLED, 0], read(tmp_path)
+    assert "differs" not in read(tmp_path)
+
+
+WITH_POINTS = """\
+import torch, torch.distributed as dist, wandb
+
+dist.init_process_group("gloo")
+# Without regular writes, only the end of W&B's process keeps the points.
+settings = wandb.Settings(x_transaction_log_flush_interval=0)
+run = wandb.init(settings=settings, mode="disabled" if dist.get_rank() else "offline")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(16):
+    model(torch.randn(8, 4)).square().mean().backward()
+    optimizer.step()
+    run.log({"label": f"point-{step}-end"}, step=step)
+dist.destroy_process_group()
+"""
+
+
+def wandb_points(home):
+    written = b"".join(path.read_bytes() for path in home.glob("wandb/offline-run-*/*.wandb"))
+    return set(map(int, re.findall(rb"point-(\d+)-end", written)))
+
+
+def test_wandb_has_each_point_after_a_kill_of_another_rank_and_after_sigterm(tmp_path, monkeypatch):
+    pytest.importorskip("wandb")
+    for name, value in (OFFLINE | {"HOME": str(tmp_path)}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    (script := tmp_path / "train.py").write_text(WITH_POINTS)
+    train_with_faults(tmp_path, "backward:5,term:9", [script], code=143)
+    train_with_faults(tmp_path, "backward:5,term:9", [script])
+    assert wandb_points(tmp_path / "out") == set(range(16))
+
+
+UNTIL_WRITTEN = """\
+import glob, time, wandb
+run = wandb.init()
+run.log({"label": "point-0-end"})
+(path,), began = glob.glob("wandb/offline-run-*/*.wandb"), time.monotonic()
+while b"point-0-end" not in open(path, "rb").read():
+    assert time.monotonic() < began + 10, "W&B has kept its own interval of 15 s"
+    time.sleep(0.01)
+"""
+
+
+def test_wandb_writes_a_point_soon_because_its_rank_may_be_killed(trial, tmp_path, script):
+    pytest.importorskip("wandb")
+    script.write_text(UNTIL_WRITTEN)
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    assert trial(tmp_path, script, variables=variables) == 0, read(tmp_path)
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch, is_asynchronous):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.chdir(tmp_path)
     mlflow, store = pytest.importorskip("mlflow"), f"sqlite:///{tmp_path}/runs.db"
     set_up = f"import mlflow\nmlflow.set_tracking_uri({store!r}); mlflow.start_run()\n"
     set_up += "mlflow.log_params({'at': time.time()}); mlflow.log_param('pid', os.getpid())"
-    restart_and_resume(trial, tmp_path, script, set_up, "mlflow.log_metric('total', total, 4 * epoch + step)")
+    if is_asynchronous:
+        set_up += "\nos.environ['MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS'] = '1'; mlflow.config.enable_async_logging()"
+    step = "mlflow.log_metric('total', total, 4 * epoch + step)"
+    restart_and_resume(trial, tmp_path, script, set_up, step, end="mlflow.flush_async_logging()")
     (run,) = (client := mlflow.MlflowClient(store)).search_runs(["0"])
     assert {point.step for point in client.get_metric_history(run.info.run_id, "total")} == set(range(12))
     assert run.info.status == "FINISHED"

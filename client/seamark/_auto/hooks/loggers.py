@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import os
 import sys
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -21,14 +22,20 @@ from seamark._auto.phases import IN_LOOP, REPLAY, RunPhase
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import RESUME_STEP
+from seamark._base.job_settings import LOGGER_TIMEOUT
 from seamark._base.patching import after_call, patch
 from seamark._objects.locations import any_store
 from seamark._objects.saves import ROLLBACK
+from seamark._state.logger_flush import WITHOUT_OBJECT
 from seamark._worker.connection.notices import tell_user
 
 LATER_RUN = "after a rollback"
 """Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
 EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
+WANDB_FLUSH, WANDB_FLUSH_SECONDS = "x_transaction_log_flush_interval", 0.1
+"""W&B can't flush on request. Its process writes every 15 s by default, and drops the rest if the rank is killed."""
+MOST_BATCHES = 100
+"""The number of MLflow's latest asynchronous batches that a snapshot waits for. MLflow writes them in order."""
 
 _counts = Counter[str]()
 _trials: list[weakref.ref[Any]] = []
@@ -39,6 +46,7 @@ def install() -> None:
     patches: dict[str, Callable[[Any], object]] = {
         "wandb": _patch_wandb,
         "mlflow.tracking.client": _patch_mlflow,
+        "mlflow.utils.async_logging.async_logging_queue": _patch_mlflow_queue,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
         EVENT_READER: lambda module: after_call(module.EventAccumulator, "__init__", _name_partial_curves),
         "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
@@ -97,8 +105,10 @@ def _patch_wandb(wandb: Any) -> None:
         ):
             # The configuration may have a new port or the new name of the output directory.
             named = {"allow_val_change": True, **named, "id": first, "resume": "allow"}
+        _flush_often(wandb)
         run = original(*arguments, **named)
         if name and isinstance(run.id, str):
+            _link_earlier_files(script, name, run.dir, is_resumed=bool(first))
             if first and (text := _wandb_note(first, run.id, new_at)):
                 tell_user(text)
             # The old run stays the current one until the rollback has happened.
@@ -106,6 +116,27 @@ def _patch_wandb(wandb: Any) -> None:
         return run
 
     patch(wandb, "init", init)
+
+
+def _flush_often(wandb: Any) -> None:
+    """Shortens the flush interval of W&B's session, unless the user has set one. ``wandb.init`` may override it."""
+    if WANDB_FLUSH in getattr(wandb.Settings, "model_fields", ()) and LOGGER_TIMEOUT.read():
+        settings = wandb.sdk.wandb_setup.singleton().settings
+        if WANDB_FLUSH not in settings.model_fields_set:
+            setattr(settings, WANDB_FLUSH, WANDB_FLUSH_SECONDS)
+
+
+def _link_earlier_files(script: ScriptRun, name: str, directory: str, *, is_resumed: bool) -> None:
+    """Links into the new ``run.dir`` of a resumed W&B run what the script has written into the earlier ones."""
+    note = f"directories of {name}"
+    earlier = script.notes.get(note, []) if is_resumed else []
+    for before in map(script.record.absolute, reversed(earlier)):
+        for entry in glob.glob("*", root_dir=before, include_hidden=True):
+            if script.outputs.journal.has(path := os.path.join(before, entry)) and not os.path.islink(path):
+                # A later attempt may have replaced the file.
+                with contextlib.suppress(OSError):
+                    os.symlink(os.path.relpath(path, directory), os.path.join(directory, entry))
+    script.note(note, [*earlier, script.record.portable(spelling.spelled(directory))])
 
 
 def _after_rollback(script: ScriptRun, name: str, first: str) -> tuple[str, int]:
@@ -179,6 +210,23 @@ def _patch_mlflow(module: Any) -> None:
 
     for function in (create_run, log_param, log_batch):
         patch(kind, function.__name__, function)
+
+
+def _patch_mlflow_queue(module: Any) -> None:
+    """Lets snapshots wait for what MLflow logs asynchronously. Its own flush would restart its threads."""
+    original, pending = module.AsyncLoggingQueue.log_batch_async, deque[Any](maxlen=MOST_BATCHES)
+
+    def flush() -> None:
+        while pending:
+            pending.popleft().wait()
+
+    def log_batch_async(*arguments: Any, **named: Any) -> Any:
+        pending.append(operations := original(*arguments, **named))
+        if flush not in WITHOUT_OBJECT:
+            WITHOUT_OBJECT.append(flush)
+        return operations
+
+    patch(module.AsyncLoggingQueue, "log_batch_async", log_batch_async)
 
 
 def _patch_tensorboard(module: Any) -> None:
