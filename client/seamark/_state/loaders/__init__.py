@@ -3,4 +3,5 @@
 ``batches`` tracks any iterable, and ``positions`` holds the positions of all ranks. ``passes`` tracks the DataLoaders
 underlying an iterable, with their ``workers``, ``counters`` and ``orders``. ``process_loaders`` covers the loaders
 that are not part of a position. ``wrappers`` finds the iterator inside of a progress bar.
+``samples`` converts a position to another batch size, which ``resizing`` makes known.
 """
