@@ -231,7 +231,7 @@ class ScriptIterators:
         else:
             return present if isinstance(present, Iterator) else MISSING
         is_of_container = is_container(followed.source)
-        followed.items.go_before_last(saved, bool)
+        followed.items.go_before_last(saved._replace(is_last_unused=False), bool)
         followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()
         followed.items.keep_workers()

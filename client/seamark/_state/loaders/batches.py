@@ -25,6 +25,8 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
 from seamark._state.loaders.passes import Passes, with_fresh_streams
 from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.loaders.resizing import RESIZING
+from seamark._state.loaders.samples import after_same_samples
 from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, may_count, unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
@@ -56,6 +58,13 @@ class Batches(Generic[Batch]):
         on_all_ranks: as in `go_to`.
         call: the function that the script has called, for messages.
     """
+
+    names_resizing = True
+    """Whether `go_to` tells the user that it has converted the position to another batch size."""
+    _resized: Position | None = None
+    """The result of that conversion, if the latest `go_to` has made one."""
+    _is_last_unused = False
+    """Whether the samples of the last batch before the wanted position are still to be used."""
 
     def __init__(
         self,
@@ -109,9 +118,11 @@ class Batches(Generic[Batch]):
         position, STEPS.is_observed = legacy.with_states(position), True
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
+        self._resized = None
         if self._starts_over(position, on_all_ranks):
             self._start_over(position)
         elif self._return_to(position, on_all_ranks):
+            position = self._with_own_records() if self._resized else position
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
                 tell_user(
@@ -329,7 +340,7 @@ class Batches(Generic[Batch]):
             with self._passes.taking():
                 self._open()
         try:
-            while (taken := self._position.taken) < until:
+            while not (resized := self._resize(until, wanted)) and (taken := self._position.taken) < until:
                 if taken and self._batches is not None and (self._seed is None or self._passes.are_skipping):
                     self._pass_over(next(count for count in notable if count > taken) - 1, progress)
                 draws = wanted.draws.get(self._position.taken + 1, {})
@@ -345,10 +356,30 @@ class Batches(Generic[Batch]):
                 # A long run of passes begins with one whose generators are not saved. Digests of 0.3.0 may be 0.
                 if is_real and (taken == until or not wanted.passes or 0 in wanted.passes[1]):
                     is_same = is_same and wanted.digests.get(taken) in (None, 0, self._position.digests[taken])
+            if resized:
+                return self._advance(resized.taken, resized)
         except StopIteration:
             is_same = not wanted.digests
         self._position = self._position._replace(taken=until, total=wanted.total)
         return (until < wanted.taken or self._passes.arrive()) and is_same
+
+    def _resize(self, until: int, wanted: Position) -> Position | None:
+        """Returns the position after the same samples if the batch size has changed, as the first batch shows."""
+        if until < wanted.taken or not self._position.taken or wanted is self._resized or not wanted.passes:
+            return None
+        target = wanted._replace(is_last_unused=self._is_last_unused)
+        if (found := after_same_samples(target, self._passes.batchings(), self.call)) is None:
+            return None
+        if self.names_resizing:
+            RESIZING.note(found)
+        self._resized = found.position
+        self._passes.go_on_to(found.position.passes)
+        return found.position
+
+    def _with_own_records(self) -> Position:
+        """Returns the present position without the digests of placeholders. The saved ones are of another size."""
+        own = self._position
+        return own._replace(digests={count: each for count, each in own.digests.items() if count in (1, own.taken)})
 
     def _pass_over(self, until: int, progress: replay.ReplayProgress) -> None:
         assert self._batches is not None
@@ -562,12 +593,12 @@ class Epoch(Batches[Batch]):
         A wrapper that prints the script's meters between two batches fails while these are empty. Then there is a
         second try, in which ``later_state`` is called after the first batch.
         """
-        self._later_state = later_state
+        self._later_state, self._is_last_unused = later_state, position.is_last_unused
         if hasattr(self._loader, "iteration"):
             self._loader.iteration = position.epoch
         self.go_to(position._replace(is_last_unused=True), on_all_ranks)
         last, self._last, self._later_state = self._last, [], None
-        return last if position.is_last_unused else []
+        return last if (self._resized or position).is_last_unused else []
 
     __next__ = Batches._next_in_epoch
 

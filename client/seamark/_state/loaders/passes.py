@@ -31,11 +31,13 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
+from seamark._state.loaders.samples import BATCHING, Batching
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
 from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
+from seamark._torch.group import world_size
 from seamark._worker.activity.steps import STEPS
 
 T = TypeVar("T")
@@ -69,12 +71,29 @@ def taking_passes() -> Passes | None:
     return _thread.passes
 
 
+_living: weakref.WeakValueDictionary[int, Pass] = weakref.WeakValueDictionary()
+_serials = itertools.count()
+
+
+def running_passes() -> list[Pass]:
+    """Returns the unfinished passes of this process that belong to a position."""
+    # Unlike values(), this allows another thread to begin a pass meanwhile.
+    living = (reference() for reference in _living.valuerefs())
+    return [found for found in living if found and found.owner() and not found.has_ended]
+
+
 def kind_of_loader(loader: Any) -> str:
     """Returns a description that identifies a loader across processes: dataset type and size, batch size, workers."""
     size = ""
     with contextlib.suppress(Exception):
         size = "" if isinstance(loader.dataset, IterableDataset) else str(len(loader.dataset))
     return f"{type(loader.dataset).__name__} {size} {loader.batch_size} {loader.num_workers}"
+
+
+def without_batch_size(kind: str) -> str:
+    """Removes the batch size from a result of `kind_of_loader`."""
+    dataset, _, workers = kind.rsplit(" ", 2)
+    return f"{dataset} {workers}"
 
 
 class Pass:
@@ -86,6 +105,7 @@ class Pass:
         running: the seed and RNG states of persistent workers that served an earlier pass.
 
     Attributes:
+        serial: tells this pass from all others of the process.
         handed: the number of batches that the iterator has returned.
         handed_before: the number of these from before the present owner has taken the pass on.
         first_real: the first batch that must really be loaded when fast-forwarding to the current position.
@@ -98,6 +118,9 @@ class Pass:
         self.workers, self.kind = workers, kind_of_loader(loader)
         self.dataset_name = type(loader.dataset).__name__
         self.name = f"the loader of {self.dataset_name}"
+        self.batching = Batching.of(loader, world_size())
+        self.serial = next(_serials)
+        _living[self.serial] = self
         self.is_in_order = getattr(loader, "in_order", True)
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
@@ -282,6 +305,10 @@ class Pass:
                 self._generators[found[0]] = found[1]
         self.first_real = max(self.first_real, first_real)
 
+    def measured_batching(self) -> Batching:
+        """Returns `batching` with what is known after the first batch."""
+        return self.batching._replace(length=self.length(), first_take=self._first_take)
+
     def packed(self) -> dict[str, Any]:
         """Returns the state of this pass as plain data."""
         self._packed_begin = self._packed_begin or to_bytes(self._begin)
@@ -318,11 +345,11 @@ class Pass:
 
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
-        self._saved = saved
+        self._saved, before = saved, Batching.saved_in(saved)
         is_fresh = saved is not None and "is fresh" in saved
         if saved and is_fresh:
             self.busy_seconds = saved["busy seconds"]
-        if skips and (self.can_skip or is_fresh):
+        if skips and (self.can_skip or is_fresh) and not (before and before.is_resized_to(self.batching)):
             # One batch is loaded first, for a stand-in.
             self._jump = range(self.handed + 1, saved["first real"] if saved else length)
 
@@ -370,6 +397,7 @@ class Passes:
         self._skips = self.has_skipped = self.has_begun_again = self.are_kept = False
         self._stand_ins: dict[str, Any] = {}
         self._uses: dict[str, int] = {}
+        self._kinds: set[str] = set()
 
     def __iter__(self) -> Iterator[Pass]:
         return (found for found, _ in self._open.values())
@@ -487,15 +515,18 @@ class Passes:
         """Registers a pass and its iterator under the next pass number. Call it after `prepare`."""
         self._open[self._count] = found, weakref.ref(iterator)
         self._count += 1
+        self._kinds.add(found.kind)
         self._note_only()
+
+    def batchings(self) -> dict[int, Batching]:
+        """Returns the batching of each open pass, by its number."""
+        is_uniform = len(self._kinds) == 1
+        return {n: found.measured_batching()._replace(is_uniform=is_uniform) for n, (found, _) in self._open.items()}
 
     def packed(self) -> Saved | None:
         """Returns the open passes as plain data, or None if the iterable has not used a DataLoader."""
-        return (
-            (self._count, {number: found.packed() for number, (found, _) in self._open.items()})
-            if self._count
-            else None
-        )
+        packed = {n: self._open[n][0].packed() | {BATCHING: tuple(each)} for n, each in self.batchings().items()}
+        return (self._count, packed) if self._count else None
 
     # --- fast-forwarding -----------------------------------------------------------------------------------
 
@@ -507,6 +538,10 @@ class Passes:
         self._saved, self._skips, self.has_skipped = saved or (0, {}), skips, False
         for number, (found, iterator) in self._open.items():
             self._prepare(number, found, iterator())
+
+    def go_on_to(self, saved: Saved | None) -> None:
+        """Replaces the target of the running replay."""
+        self.go_back_to(saved, skips=self._skips)
 
     def _prepare(self, number: int, found: Pass, sized: Any) -> None:
         if number < self._saved[0]:

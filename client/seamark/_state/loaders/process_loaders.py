@@ -19,7 +19,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import put_back_counters
 from seamark._state.loaders.endless import EndlessPass, living_loaders
 from seamark._state.loaders.orders import put_back_orders
-from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
+from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes, without_batch_size
 from seamark._state.loaders.workers import States, Workers
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
@@ -105,11 +105,18 @@ def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
         return
     living = [(_name_of(loader), loader) for loader in (living_loaders() if saved else ()) if loader.persistent_workers]
     _unclaimed[:] = [
-        (SavedWorkers(*each), [weakref.ref(loader) for name, loader in living if name == tuple(each[:2])])
+        (SavedWorkers(*each), [weakref.ref(loader) for loader in _owners(SavedWorkers(*each), living)])
         for each in saved
     ]
     for known in list(_known.values()):
         known.is_stale, known.counted = not known.has_owner(), known.progress()
+
+
+def _owners(saved: SavedWorkers, living: Sequence[tuple[tuple[str, int], Any]]) -> list[Any]:
+    """Returns the loaders that have the name of ``saved``, or else those that differ only in the batch size."""
+    alike = [(kind, loader) for (kind, digest), loader in living if digest == saved.digest]
+    same = [loader for kind, loader in alike if kind == saved.kind]
+    return same or [loader for kind, loader in alike if without_batch_size(kind) == without_batch_size(saved.kind)]
 
 
 def keep_workers(loader: Any) -> None:
