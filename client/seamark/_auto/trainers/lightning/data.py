@@ -167,7 +167,7 @@ class EpochLoader(PassingOn):
     def __getattr__(self, name: str) -> Any:
         # Without a length, the fetcher loads one batch ahead, so the loader's state is not that of the position.
         has_state = name in ("state_dict", "load_state_dict") and self._fetcher.length is not None
-        if has_state or name in ("dataset", "batch_sampler", "batch_size", "persistent_workers"):
+        if has_state or name in ("dataset", "batch_sampler", "batch_size", "num_workers", "persistent_workers"):
             return getattr(self.stands_for, name)
         raise AttributeError(name)
 
