@@ -19,6 +19,7 @@ from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
 from seamark._state.known_losses import forget_losses, known_losses
+from seamark._state.loaders.resizing import RESIZING
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
@@ -102,6 +103,10 @@ class ResumeChecker:
 
     def before_step(self, step: int) -> int:
         """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
+        if self._first and RESIZING.sizes:
+            # The recorded batches and losses are of another size.
+            with self._lock:
+                self._first, self._expected, self._why_not = {}, [], "the batch size has changed"
         is_due = self._next_recorded(step) == step
         # The duties run in the step after a vote in any case.
         self._recorded_at = time.monotonic() if is_due else self._recorded_at
