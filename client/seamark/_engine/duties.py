@@ -55,6 +55,7 @@ class Duties:
             run.begin_step(),
             self._watch_gradient_reuse(step),
             self.check.before_step(step),
+            state.step_meter.before_step(step, state.setup.schedule_steps()),
             *(duty(step) for duty in self._of_adapter),
         )
 

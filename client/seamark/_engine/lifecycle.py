@@ -36,7 +36,9 @@ from seamark._engine.phases import STEPPING, Effect, LoopEvent, LoopPhase, trans
 from seamark._engine.resume_check.check import ResumeChecker
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._state.loaders.batches import Batches
+from seamark._state.loaders.resizing import RESIZING
 from seamark._state.schema import Metadata, metadata
+from seamark._state.step_size import StepSize
 from seamark._state.tracked_state import TrackedState
 from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.activity.updates import UPDATES
@@ -71,6 +73,11 @@ class LoopRecord:
     def how_to_change(self) -> str:
         """The sentence that says how to continue this loop's state with other settings."""
         return "For a new run, name another directory"
+
+    @property
+    def as_parent(self) -> str:
+        """The value of ``--resume-from`` that starts a new run from this one; empty if that is not supported."""
+        return ""
 
     @property
     def how_to_restart(self) -> str:
@@ -173,6 +180,7 @@ class Lifecycle:
             duties: the adapter's own duties.
         """
         run, record, self._state = self.run, self._record, state
+        RESIZING.sizes = None
         with explained(), self._refusing():
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
             record.accept(run, state, built or {}, has_state=found is not None)
@@ -182,6 +190,8 @@ class Lifecycle:
             if drill := prepare_drill(run, state, saved):
                 duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)
+            if size := saved.get("step_size"):
+                state.step_meter.latest = StepSize(*size[: len(StepSize._fields)])
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
@@ -206,6 +216,7 @@ class Lifecycle:
             is_earlier_end_known=not run.continues_earlier_run or Failures(*saved.get("failures", ())).is_stopped,
             is_auto_resumed=self._on_give_up is not None,
             ended_at=run.step if has_ended else -1,
+            as_parent=self._record.as_parent,
         )
         begin_training(latest)
         return latest
@@ -418,6 +429,7 @@ class Lifecycle:
                 self._load_state()
             case Effect.END_CHECK:
                 self._duties.check.end()
+                self._state.step_meter.end()
             case Effect.MARK_UNPROTECTED:
                 self._record.mark_unprotected()
             case Effect.RELEASE_STATE:

@@ -10,6 +10,7 @@ from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.loaders.batches import Batch, Batches, Epoch
+from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loop_position import LoopPlace, unpacked_position
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.schema import Position, metadata
@@ -133,6 +134,7 @@ class PendingState:
             self._check()
         if self._objects.variables:
             self._objects.variables.clocks.load(self.saved.get("variables", {}).get("clocks", ()))
+            RESIZING.convert_counters(self._objects.variables.baseline)
         # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
         if generators and own_rank() < ranks:
             put_back_random_numbers(generators)

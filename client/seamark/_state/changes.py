@@ -77,6 +77,13 @@ class Setup:
         """Returns the names of the LR schedulers that count steps rather than epochs, in a state after ``step``."""
         return [name for name, each in self._outermost.items() if _is_timed(each) and 2 * _count_of(each) > step]
 
+    def schedule_steps(self) -> int:
+        """Returns how often the LR schedulers have stepped, in total."""
+        # A scheduler of the script may count in any way.
+        with contextlib.suppress(TypeError, ValueError):
+            return sum(map(_count_of, self._outermost.values()))
+        return 0
+
     def apply(self, before: Mapping[str, str]) -> tuple[list[str], list[str]]:
         """Gives the restored objects the settings that differ from ``before``. Call it right after the restore.
 

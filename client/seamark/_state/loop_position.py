@@ -71,5 +71,4 @@ def unpacked_position(packed: PackedPosition, loader: object, *, repeats: int, c
     position, now = legacy.with_draws(Position(*packed)), Division.of(loader, world_size())
     if Division(*position.division or now) == now:
         return position
-    used = position._replace(taken=position.taken - repeats, is_last_unused=False, digests={})
-    return fitted(used, loader, now, call)
+    return fitted(position._replace(is_last_unused=bool(repeats)), loader, now, call)

@@ -181,6 +181,8 @@ class Metadata(TypedDict, total=False):
     """The settings that the script's setup code has made in the process that saved the state (``changes.py``)."""
     recorded_loss: tuple[int, float]
     """The latest step that this rank has recorded for the check of a resume, and its loss."""
+    step_size: tuple[int, ...]
+    """The fields of this rank's latest ``StepSize``, by which a later job notices another global batch size."""
     has_drill: bool
     """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 

@@ -32,6 +32,7 @@ from seamark._state.restore_check import is_restored
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
+from seamark._state.step_size import StepMeter
 from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
@@ -86,6 +87,7 @@ class TrackedState(LoopState):
         """The script's tracked variables; None until `keep_variables` is called."""
         self._flush_loggers = LoggerFlush(())
         self.unchanged = UnchangedTensors(self.state)
+        self.step_meter = StepMeter()
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
         watch_loaders()
@@ -192,6 +194,8 @@ class TrackedState(LoopState):
             packed |= entries(setup=self.setup.described)
         if self.recorded_loss:
             packed |= entries(recorded_loss=self.recorded_loss)
+        if self.step_meter.latest:
+            packed |= entries(step_size=tuple(self.step_meter.latest))
         if self.concession:
             packed |= entries(concession=self.concession)
         if self.has_drill:

@@ -272,7 +272,12 @@ class RecordedTraining(TrainerRecord):
         else:
             user_changes.name_kept_constants(state)
         if before:
-            user_changes.name_unfit_schedule(state, saved, step, before, now)
+            user_changes.name_other_steps(state, saved, step, before, now, is_edited=self.is_edited)
+
+    @property
+    def as_parent(self) -> str:
+        """The value of ``--resume-from`` that starts a new run from this one."""
+        return self._script.directory
 
     @property
     def how_to_restart(self) -> str:

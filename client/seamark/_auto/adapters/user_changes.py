@@ -22,6 +22,7 @@ from seamark._base.shortening import RUN_WITH, listed
 from seamark._base.step_ranges import parse_step_ranges
 from seamark._state.changes import change_of
 from seamark._state.schema import Metadata
+from seamark._state.step_size import StepSize
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import decide, own_rank
 from seamark._worker.connection.notices import some, tell_user
@@ -124,26 +125,83 @@ def name_kept_constants(state: TrackedState) -> None:
         tell_user(f"these variables keep the values that the edited script gives them: {some(kept, '; ')}")
 
 
-def name_unfit_schedule(
-    state: TrackedState, saved: Metadata, step: int, before: RunFingerprint, now: RunFingerprint
+def name_other_steps(
+    state: TrackedState, saved: Metadata, step: int, before: RunFingerprint, now: RunFingerprint, *, is_edited: bool
 ) -> None:
-    """Warns if an LR schedule counts steps, and another world size or batch size has changed how many an epoch has."""
+    """Warns if a step takes another number of samples than before, or if an LR schedule may end at the wrong step.
+
+    A smaller batch may be made up for by gradient accumulation, which only the first steps show.
+    """
+    if own_rank():
+        return
+    unfit = _unfit_schedule(state, saved, step, before, now)
+    meter = state.step_meter
+    former = meter.latest
+    is_compared = (is_edited or bool(unfit)) and before.ranks == now.ranks
+
+    def compare(present: StepSize | None) -> None:
+        for text in about_step_size(former, present, meter.first, unfit, now.ranks):
+            tell_user(text)
+
+    if former and is_compared:
+        meter.when_known(compare)
+    else:
+        compare(None)
+
+
+def about_step_size(
+    former: StepSize | None, present: StepSize | None, first: StepSize | None, unfit: str, ranks: int
+) -> list[str]:
+    """Returns the warnings for a run whose steps had the size ``former``, and have the size ``present`` now.
+
+    ``first`` is the size of the first step after the resume, and ``unfit`` the result of `_unfit_schedule`.
+    """
+    if former is None or present is None:
+        warnings = [unfit]
+    elif former.samples != present.samples:
+        change = change_of("the global batch size", former.samples * ranks, present.samples * ranks)
+        warnings = [
+            f"this is not the same training, because a step takes another number of samples: {change}. To avoid "
+            "that, keep the product of the batch size and the gradient accumulation",
+            unfit,
+        ]
+    elif former.batches == present.batches:
+        warnings = [unfit]
+    elif first and first.samples < present.samples:
+        warnings = [
+            f"the first update after the resume had only {first.samples * ranks} of {present.samples * ranks} samples, "
+            "so the result differs from that of an undisturbed run. The script may count batches in a variable, which "
+            "has its saved value. To avoid that, take the count from enumerate(loader)"
+        ]
+    elif former.schedule_steps != present.schedule_steps:
+        change = change_of("its steps for each update", former.schedule_steps, present.schedule_steps)
+        warnings = [f"the LR schedule no longer fits, because it counts batches: {change}. Step it with the optimizer"]
+    else:
+        warnings = []
+    return [text for text in warnings if text]
+
+
+def _unfit_schedule(
+    state: TrackedState, saved: Metadata, step: int, before: RunFingerprint, now: RunFingerprint
+) -> str:
+    """Returns a warning if an LR schedule counts steps, and an epoch may have another number of them now."""
     lengths = [name for name in differing(before.built, now.built) if name.startswith(LENGTH)]
     evidence = [change_of(name, before.built[name], now.built[name]) for name in lengths]
     if (before.ranks == now.ranks and not evidence) or not (schedules := state.setup.step_schedules(step)):
-        return
+        return ""
     earlier = _setup_in(saved)
     evidence += [
         change_of(name, earlier[name], state.setup.described[name])
         for name in state.setup.changed(earlier)
         if name.startswith(tuple(schedules))
     ]
-    if evidence and own_rank() == 0:
-        ranks = f"with a world size of {now.ranks} in place of {before.ranks}, " * (before.ranks != now.ranks)
-        tell_user(
-            f"the LR schedule ({', '.join(schedules)}) may no longer fit, because it counts steps, and {ranks}these "
-            f"have changed: {some(evidence, '; ')}. To make it end with the training, keep the global batch size"
-        )
+    if not evidence:
+        return ""
+    ranks = f"with a world size of {now.ranks} in place of {before.ranks}, " * (before.ranks != now.ranks)
+    return (
+        f"the LR schedule ({', '.join(schedules)}) may no longer fit, because it counts steps, and {ranks}these "
+        f"have changed: {some(evidence, '; ')}. To make it end with the training, keep the global batch size"
+    )
 
 
 def _setup_in(saved: Metadata) -> Mapping[str, str]:

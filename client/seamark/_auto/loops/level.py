@@ -74,7 +74,9 @@ class Source:
         raise AttributeError(name)
 
 
-_OF_LOADERS = {"state_dict", "load_state_dict", "use_stateful_dataloader", "dataset", "batch_sampler", "batch_size"}
+_OF_LOADERS = {
+    "state_dict", "load_state_dict", "use_stateful_dataloader", "dataset", "batch_sampler", "batch_size", "num_workers"
+}  # fmt: skip
 
 
 class _LoopItems(Epoch[Any]):
@@ -216,10 +218,14 @@ class Level:
         self.source.first_number, position = saved["first number"], Position(*saved["position"])
         self.source.loans.expect(saved.get("loans", []))
         has_other_ranks = position.passes and position.division[0] != world_size()
+        repeats = 0 if saved.get("is_over") else 1
+        # In all other cases, the items find out with the first of them whether the batch size has changed.
         if position.states or has_other_ranks:
             self.source.prepare()
-        if has_other_ranks:
-            position = unpacked_position(saved["position"], self.source, repeats=1, call=f"the loop at {self.site}")
+            position = unpacked_position(saved["position"], self.source, repeats=repeats, call=self.items.call)
+        if not repeats:
+            position = position._replace(is_last_unused=False)
+        self.items.names_resizing = not saved.get("has_ended")
         # What the iterable prints about these turns, the first process has printed already.
         with contextlib.redirect_stdout(io.StringIO()):
             last = self.items.go_before_last(position, on_all_ranks, later_state)

@@ -108,6 +108,7 @@ class TrainerAdapter:
         has_ended: whether the state is from after the last step.
         is_between_epochs: whether it is the final state of the run's parent, so that training goes on with the next
             epoch. Call `load` right after `begin` then.
+        passed_batches: the number of completed batches that the latest `epoch` has skipped.
     """
 
     def __init__(
@@ -147,6 +148,7 @@ class TrainerAdapter:
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = self.is_between_epochs = False
+        self.passed_batches = 0
         self._position, self._at_end = LoopPosition(), dict[str, Any]()
         self._state: TrackedState | None = None
 
@@ -306,6 +308,7 @@ class TrainerAdapter:
         """
         self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
         again = self.lifecycle.pending.go_to_batch(batches, "the trainer") if self.lifecycle.pending else []
+        self.passed_batches = batches.taken - len(again)
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
 

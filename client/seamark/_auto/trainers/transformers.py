@@ -38,6 +38,7 @@ from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._base.urls import is_url
+from seamark._state.loaders.samples import rescaled
 from seamark._torch.group import of_rank
 from seamark._worker.connection.notices import tell_user
 
@@ -312,7 +313,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         if saved is not None and self._epoch < saved["epoch"]:
             return None
         if saved is not None:
-            self._skipped = saved["skipped"]
+            self._skipped = rescaled(saved["skipped"], saved.get("batch size"), trainer.args.train_batch_size)
         elif self._epoch == given["epochs_trained"] and given["resume_from_checkpoint"] is not None:
             self._skipped = 0 if trainer.args.ignore_data_skip else given["steps_trained_in_current_epoch"]
         if self._skipped:
@@ -339,7 +340,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             trainer.state.epoch = self._epoch
         trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
         done = self._skipped + self._adapter.position_in(loader)[1]
-        # With another number of ranks, the position may be in the middle of a step.
+        # With another global batch size, the position may be in the middle of a step.
         done -= done % trainer.args.gradient_accumulation_steps
         return {"epochs_trained": self._epoch, "steps_trained_in_current_epoch": done, "resume_from_checkpoint": ""}
 
@@ -347,7 +348,13 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         first()
         if self._saved is not None:
             self._history.load(self._saved["history"], self._trainer.state.log_history)
+        counted = self._adapter.position_in(loader)[1]
         batches, self._saved = self._adapter.epoch(loader, self._epoch), None
+        if self._adapter.passed_batches != counted:
+            tell_user(
+                "the Trainer keeps its former count of this epoch's batches, because its loader has no batch_size. So "
+                "this epoch may end at another sample than planned"
+            )
         for batch in batches:
             self._lifecycle.step_begins()
             yield batch
@@ -395,6 +402,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         return {
             "epoch": self._epoch,
             "skipped": self._skipped,
+            "batch size": self._trainer.args.train_batch_size,
             "history": history,
             "seconds": seconds,
             "ranks": self._trainer.args.world_size,

@@ -19,6 +19,8 @@ from torch.utils.data import IterableDataset
 from seamark._state import legacy
 from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
+from seamark._state.loaders.resizing import RESIZING
+from seamark._state.loaders.samples import Batching, batch_size_of, resized
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, of_rank, on_all_ranks
@@ -53,7 +55,7 @@ class Division(NamedTuple):
         """Returns how the samples of ``loader`` are sharded in a job with ``ranks`` ranks."""
         batches = getattr(loader, "batch_sampler", None)
         sampler = getattr(batches, "sampler", None)
-        size = _batch_size(loader)
+        size = batch_size_of(loader)
         # A subclass may have any order.
         if size and type(sampler).__name__ in ("DistributedSampler", "StatefulDistributedSampler"):
             return cls(ranks, size * sampler.num_replicas, in_turns=True)  # type: ignore[union-attr]
@@ -221,19 +223,43 @@ def _counts(position: Position) -> Position:
     return position._replace(states={}, digests={}, draws={}, counters=None, passes=None)
 
 
-def _batch_size(loader: object) -> int | None:
-    sizes = (getattr(part, "batch_size", None) for part in (loader, getattr(loader, "batch_sampler", None)))
-    return next((size for size in sizes if isinstance(size, int)), None)
+def _for_batch_size(position: Position, loader: Any, before: Division, now: Division, call: str) -> Position | None:
+    """Converts a position if only the batch size has changed, and the loader can start its epoch again."""
+    present = Batching.of(loader, now.ranks)
+    is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+    if (before.ranks, before.in_turns) != (now.ranks, now.in_turns) or not present.size:
+        return None
+    if is_stream and position.states:
+        return None
+    count, passes = position.passes or (0, {})
+    # A StatefulDataLoader and an earlier release save no batching.
+    saved = Batching.saved_in(passes.get(count - 1))
+    if passes and not saved and before.samples == before.ranks:
+        # Up to release 0.6.0, this also stands for a loader that skips batches. The digests will tell.
+        return position
+    former = (saved or present)._replace(size=before.samples * present.size // now.samples)
+    if not former.is_resized_to(present):
+        return None
+    with contextlib.suppress(TypeError):  # a sampler need not have a length
+        present = present._replace(length=0 if is_stream else len(loader))
+    found = resized(position, former, present, call)
+    RESIZING.note(found)
+    return found.position
 
 
 def fitted(position: Position, loader: Any, now: Division, call: str = "live.data()") -> Position:
     """Adapts a position to a changed data sharding, keeping the number of consumed samples where possible.
 
-    Warns about repeated or skipped samples.
+    Warns about repeated or skipped samples. A last batch that ``is_last_unused`` does not count as consumed.
     """
     before = Division(*position.division or now)
     position = position._replace(division=tuple(now))
     if before == now or not position.taken:
+        return position
+    if converted := _for_batch_size(position, loader, before, now, call):
+        return converted
+    position = position._replace(taken=position.taken - position.is_last_unused, is_last_unused=False, digests={})
+    if not position.taken:
         return position
     dataset = getattr(loader, "dataset", None)
     used = position.taken * before.samples
@@ -250,7 +276,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
             found = counts._replace(states=position.states)
         else:
             found = counts._replace(taken=taken)
-        unit = "samples" if _batch_size(loader) else "batches"
+        unit = "samples" if batch_size_of(loader) else "batches"
         result = f"up to {used} {unit} are repeated, and up to {max(used, found.taken * now.samples)} are left out"
     change = f"the number of ranks has changed from {before.ranks} to {now.ranks}"
     if before.ranks == now.ranks:

@@ -27,7 +27,7 @@ class LatestTraining:
 
     Attributes:
         call: counts the run's steps.
-        first_step, is_restored, reached, is_earlier_end_known, is_auto_resumed: as in ``ErrorReport``.
+        first_step, is_restored, reached, is_earlier_end_known, is_auto_resumed, as_parent: as in ``ErrorReport``.
         restored_names: the variables that the restore has set.
         ended_at: the step at which a loop of the run has come to its end last; -1 if none has.
     """
@@ -40,6 +40,7 @@ class LatestTraining:
     is_auto_resumed: bool
     restored_names: tuple[str, ...] = ()
     ended_at: int = -1
+    as_parent: str = ""
 
 
 _latest: dict[int, LatestTraining] = {}
@@ -71,6 +72,7 @@ def report_training_error(error: BaseException) -> None:
         "reached": training.reached,
         "is_earlier_end_known": training.is_earlier_end_known,
         "is_auto_resumed": training.is_auto_resumed,
+        "as_parent": without_passwords(training.as_parent).encode(errors="replace").decode(),
         "variables": likely_variables(cause, training.restored_names, suspects) if training.is_restored else [],
     }
     hand_over(legacy.worker_report, save=report)

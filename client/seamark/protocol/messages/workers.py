@@ -296,6 +296,7 @@ class ErrorReport(Part, frozen=True):
         is_earlier_end_known: False if the state is from an earlier job that may have ended by an exception.
         is_auto_resumed: whether the state is one of ``--auto-resume``, and not of ``seamark.track``.
         variables: the restored or suspect variables that are nearest to the failing line.
+        as_parent: the value of ``--resume-from`` that starts a new run from this one; empty if there is none.
     """
 
     exception: Text
@@ -307,6 +308,7 @@ class ErrorReport(Part, frozen=True):
     is_earlier_end_known: bool = True
     is_auto_resumed: bool = True
     variables: tuple[Text, ...] = ()
+    as_parent: Text = ""
 
 
 class DrillReport(Part, frozen=True):

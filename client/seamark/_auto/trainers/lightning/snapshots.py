@@ -35,6 +35,7 @@ from seamark._base.patching import replaced, wrapped
 from seamark._base.urls import is_url
 from seamark._engine.training_run import explained
 from seamark._objects.locations import problem_with
+from seamark._state.loaders.samples import batch_size_of, rescaled
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank, world_size
@@ -461,10 +462,10 @@ class AsWithoutSeamark(FitLoop):
             self._first_index = inside.next_batch_index(trainer)
             self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
         elif saved is not None:
-            loader, self._first_index = self._loaders.of_epoch(saved["loaders"]), saved["first_index"]
-            # With another number of ranks, this is not the saved count.
-            done = self._first_index + adapter.position_in(loader)[1]
-            self._batches = adapter.epoch(loader, trainer.current_epoch)
+            self._first_index = rescaled(saved["first_index"], saved.get("batch size"), self._batch_size())
+            self._batches = adapter.epoch(self._loaders.of_epoch(saved["loaders"]), trainer.current_epoch)
+            # With another number of ranks or another batch size, this is not the saved count.
+            done = self._first_index + adapter.passed_batches
             self._load(is_last=True)
             self._loaders.load_generators(saved["loaders"])
             self._files.load(saved["files"])
@@ -478,7 +479,11 @@ class AsWithoutSeamark(FitLoop):
         return batch
 
     def _beside(self) -> dict[str, Any]:
-        return super()._beside() | {"files": self._files.packed(), "first_index": self._first_index}
+        own = {"files": self._files.packed(), "first_index": self._first_index, "batch size": self._batch_size()}
+        return super()._beside() | own
+
+    def _batch_size(self) -> int | None:
+        return batch_size_of(self._trainer.train_dataloader)
 
     def _name(self) -> str:
         trainer, version = self._trainer, inside.package_of(self._trainer).__version__
