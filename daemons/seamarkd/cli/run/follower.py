@@ -45,7 +45,7 @@ from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
 from seamarkd.cli.run.launchers import PROGRAM
-from seamarkd.cli.run.next_command import command_line, with_options
+from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import (
     SECONDS,
@@ -62,7 +62,7 @@ from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
+from seamarkd.common.last_lines import GOES_ON, LESS_MEMORY, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
@@ -427,7 +427,8 @@ class Follower:
         if self._continue_hint and RUN_WITH in text:
             with contextlib.suppress(ValueError):  # a long text is cut off
                 options = shlex.split(text.rpartition(RUN_WITH)[2])
-                whole = command_line(with_options(sys.argv, self._script_words, options))
+                argv = with_half_batch(sys.argv, self._script_words) if text.startswith(LESS_MEMORY) else sys.argv
+                whole = command_line(with_options(argv, self._script_words, options))
                 self._print(whole and f"  {whole}")
 
     def _print(self, text: str | Text) -> None:

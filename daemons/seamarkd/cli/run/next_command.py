@@ -14,6 +14,9 @@ LONGEST_COMMAND = 1_000
 MAY_BE_SECRET = re.compile(rf"--env\b(?![ =]'?{LEAVE_OUT}=)|(token|key|secret|password)[ =]", re.IGNORECASE)
 ONCE = ("--from-scratch", "--drill")
 """The flags that would delete the state, or bring back the failure after a restore."""
+BATCH_OPTION = re.compile(r"((per_(device|gpu)|device|micro|train)_)*(batch(_?size)?|bs)")
+ACCUMULATION_OPTION = re.compile(r"(grad(ient)?_)?accum(ulat(e|ion))?(_grad)?(_(steps|batches|iters?))?")
+"""Match the usual names of a script's options for the batch size of a rank, and for the batches of an update."""
 
 
 def command_line(argv: Sequence[str]) -> str:
@@ -38,6 +41,34 @@ def with_options(argv: Sequence[str], script_words: int, options: Sequence[str])
     has_parent = not replaced and any(_name_of(word) == "--resume-from" for word in words)
     replaced |= set() if has_parent else {"--resume-step"}
     return [*argv[:start], *options, *_kept(words, replaced, is_leaving_out=is_leaving_out), *argv[end:]]
+
+
+def with_half_batch(argv: Sequence[str], script_words: int) -> list[str]:
+    """Returns ``argv`` with half the batch size and twice the accumulation, if the script's arguments have both.
+
+    Otherwise they stay as they are, because only the script knows its options. So they do for an odd batch size.
+    """
+    words = list(argv)
+    start = len(words) - script_words
+    batches = list(_numbers_of(BATCH_OPTION, words, start))
+    accumulations = list(_numbers_of(ACCUMULATION_OPTION, words, start))
+    if len(batches) != 1 or len(accumulations) != 1 or batches[0][1] % 2:
+        return words
+    for (index, number), factor in ((batches[0], 0.5), (accumulations[0], 2)):
+        name, equals, _ = words[index].rpartition("=")
+        words[index] = f"{name}{equals}{int(number * factor)}"
+    return words
+
+
+def _numbers_of(option: re.Pattern[str], words: Sequence[str], start: int) -> Iterator[tuple[int, int]]:
+    """Yields the index and the positive value of each ``--option N``, ``--option=N`` or ``group.option=N``."""
+    for index in range(start, len(words)):
+        name, equals, value = words[index].rpartition("=")
+        if not equals and words[index - 1].startswith("--"):
+            name = words[index - 1]
+        name = name.lstrip("-+").rpartition(".")[2].replace("-", "_").lower()
+        if option.fullmatch(name) and re.fullmatch(r"[1-9][0-9]{0,8}", value):
+            yield index, int(value)
 
 
 def _name_of(word: str) -> str:

@@ -41,7 +41,7 @@ from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
-from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_cures
+from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_cures, with_smaller_batch
 from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, present_disk, saving, unsaved
 from seamarkd.coordinator.model.slot_index import SlotIndex
 from seamarkd.coordinator.model.waits import JobWaits
@@ -496,8 +496,11 @@ def _last_lines(job: Job) -> str:
     # The checkpoint of a tracked job is a snapshot in memory.
     checkpoint = 0 if job.tracked else job.checkpoint
     lines = last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
-    suspicion = job.restore_errors.repeated_in(job.generation)
-    return with_cures(lines, suspicion) if suspicion and job.state == "FAILED" else lines
+    if job.state != "FAILED":
+        return lines
+    if suspicion := job.restore_errors.repeated_in(job.generation):
+        return with_cures(lines, suspicion)
+    return with_smaller_batch(lines, job.restore_errors, job.generation)
 
 
 def _sentence(job: Job, now: float) -> str:

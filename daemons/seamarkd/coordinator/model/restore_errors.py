@@ -4,6 +4,8 @@ An exception is *suspicious* if the job has not had it elsewhere, and a restored
 pass has completed, or in its first step. If the next start of the workers raises it again, the job ends. After a state
 of an earlier job, that job may have ended by the same exception. Then the usual limits apply, and only the cures are
 shown.
+
+A job that ends for lack of GPU memory gets a cure too, because the same command would probably fail again.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from msgspec.structs import replace
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import Cause, ErrorReport
-from seamarkd.common.last_lines import GOES_ON
+from seamarkd.common.last_lines import GOES_ON, LESS_MEMORY
 from seamarkd.coordinator.model.script_errors import comes_again
 
 KEPT = 16
@@ -25,6 +27,7 @@ _DETAILS = re.compile(r"0x[0-9a-f]+|\d+|'[^']*'")
 """Matches addresses, numbers and quoted names, which differ between the ranks and the steps that have one error."""
 _NO_ROOM = re.compile(r"MemoryError|out of memory|allocate memory|No space left|quota exceeded|DataLoader worker \(pid")
 """Matches a lack of memory or disk space. Other processes may have caused it, and it may pass."""
+_NO_GPU_MEMORY = re.compile(r"\b(CUDA|HIP|XPU)( error:)? out of memory|torch\.(cuda\.)?OutOfMemoryError|_ALLOC_FAILED")
 
 
 class Suspicion(Struct, frozen=True):
@@ -48,13 +51,17 @@ class RestoreErrors(Struct, frozen=True):
 
     Attributes:
         ordinary: the latest ones that no restore explains, without their details.
+        out_of_memory: the latest report of a lack of GPU memory, and the generation of its workers.
     """
 
     ordinary: tuple[str, ...] = ()
     suspicions: tuple[Suspicion, ...] = ()
+    out_of_memory: tuple[ErrorReport, int] | None = None
 
     def after(self, report: ErrorReport, generation: int, left_out: str) -> RestoreErrors:
         """Returns the record with one more report, from the workers of ``generation``."""
+        if _NO_GPU_MEMORY.search(report.exception):
+            return replace(self, out_of_memory=(report, generation))
         error = _without_details(report)
         is_lasting = comes_again(Cause(kind="exception", text=report.exception), ())
         if error in self.ordinary or not is_lasting or _NO_ROOM.search(report.exception):
@@ -69,7 +76,7 @@ class RestoreErrors(Struct, frozen=True):
         elif _is_suspicious(report):
             recent[error] = Suspicion(report, generation, left_out=left_out)
         else:
-            return RestoreErrors((*self.ordinary, error)[-KEPT:], tuple(recent.values()))
+            return replace(self, ordinary=(*self.ordinary, error)[-KEPT:], suspicions=tuple(recent.values()))
         return replace(self, suspicions=tuple(recent.values())[-KEPT:])
 
     def repeated_in(self, generation: int) -> Suspicion | None:
@@ -96,6 +103,16 @@ def why_no_restart(suspicion: Suspicion | None) -> str:
         f"the run has failed twice in this way since it was restored from step {report.first_step}, and never before, "
         f"so another restart would not help{cause}"
     )
+
+
+def with_smaller_batch(last_lines: str, errors: RestoreErrors, generation: int) -> str:
+    """Returns a failed job's closing lines with the way to go on, if its last workers have run out of GPU memory."""
+    report, seen_in = errors.out_of_memory or (None, -1)
+    if report is None or seen_in != generation or report.is_after_loop or GOES_ON not in last_lines.splitlines():
+        return last_lines
+    if report.as_parent:
+        return f"{last_lines}\n{LESS_MEMORY}. After that{RUN_WITH}--resume-from {shlex.quote(report.as_parent)}"
+    return last_lines if report.is_auto_resumed else f"{last_lines}\n{LESS_MEMORY} before that"
 
 
 def with_cures(last_lines: str, suspicion: Suspicion) -> str:
