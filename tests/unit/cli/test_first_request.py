@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from seamark.protocol.messages import CoordinatorStatus, JobStatus, Message, Slowness
 from seamarkd.cli.run import follower
 from seamarkd.cli.run.follower import SIGNALS, Follower
+from seamarkd.common.last_lines import GOES_ON
 from seamarkd.remote.client import SEVERAL_NODES
 from seamarkd.remote.errors import UnreachableError
 from support.job_specs import job_spec
@@ -111,3 +112,10 @@ def test_a_slow_rank_is_said_once(capsys) -> None:
     slow = [replace(RUNNING, slowness=Slowness(step, 1e9, 0.2, rank=1, node="b")) for step in (0.6, 0.7)]
     assert Follower(Lost(*slow), "job").attach() == 0
     assert capsys.readouterr().err.count("warning: slower since") == 1
+
+
+@pytest.mark.parametrize(("result", "is_advised"), [("the saved state can't be resharded", False), ("no disk", True)])
+def test_the_same_command_is_not_advised_after_a_refused_reshard(capsys, result: str, is_advised: bool) -> None:
+    ended = replace(RUNNING, state="ABORTED", result=result, saved=f"the newest saved state is step 7\n{GOES_ON}")
+    assert Follower(Lost(ended), "job").attach() == 3
+    assert (GOES_ON in capsys.readouterr().err) == is_advised

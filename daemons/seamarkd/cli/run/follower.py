@@ -81,7 +81,7 @@ ANSWER_TIMEOUT = 10.0
 LAST_REQUEST_TIMEOUT = 2.0
 SUBMIT_TIMEOUT = 60.0
 """The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
-REFUSED_AGAIN = f"--resume-(step|from)|{RUN_WITH}"
+REFUSED_AGAIN = f"--resume-(step|from)|{RUN_WITH}|can't be resharded"
 LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
