@@ -31,7 +31,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
-from seamark._state.loaders.samples import BATCHING, Batching
+from seamark._state.loaders.samples import BATCHING, BatchForm
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
 from seamark._state.schema import Position
@@ -118,7 +118,7 @@ class Pass:
         self.workers, self.kind = workers, kind_of_loader(loader)
         self.dataset_name = type(loader.dataset).__name__
         self.name = f"the loader of {self.dataset_name}"
-        self.batching = Batching.of(loader, world_size())
+        self.batching = BatchForm.of(loader, world_size())
         self.serial = next(_serials)
         _living[self.serial] = self
         self.is_in_order = getattr(loader, "in_order", True)
@@ -305,7 +305,7 @@ class Pass:
                 self._generators[found[0]] = found[1]
         self.first_real = max(self.first_real, first_real)
 
-    def measured_batching(self) -> Batching:
+    def measured_batching(self) -> BatchForm:
         """Returns `batching` with what is known after the first batch."""
         return self.batching._replace(length=self.length(), first_take=self._first_take)
 
@@ -345,7 +345,7 @@ class Pass:
 
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
-        self._saved, before = saved, Batching.saved_in(saved)
+        self._saved, before = saved, BatchForm.saved_in(saved)
         is_fresh = saved is not None and "is fresh" in saved
         if saved and is_fresh:
             self.busy_seconds = saved["busy seconds"]
@@ -518,7 +518,7 @@ class Passes:
         self._kinds.add(found.kind)
         self._note_only()
 
-    def batchings(self) -> dict[int, Batching]:
+    def batchings(self) -> dict[int, BatchForm]:
         """Returns the batching of each open pass, by its number."""
         is_uniform = len(self._kinds) == 1
         return {n: found.measured_batching()._replace(is_uniform=is_uniform) for n, (found, _) in self._open.items()}

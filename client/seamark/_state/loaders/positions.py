@@ -20,7 +20,7 @@ from seamark._state import legacy
 from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
-from seamark._state.loaders.samples import Batching, batch_size_of, resized
+from seamark._state.loaders.samples import BatchForm, batch_size_of, resized
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, of_rank, on_all_ranks
@@ -225,7 +225,7 @@ def _counts(position: Position) -> Position:
 
 def _for_batch_size(position: Position, loader: Any, before: Division, now: Division, call: str) -> Position | None:
     """Converts a position if only the batch size has changed, and the loader can start its epoch again."""
-    present = Batching.of(loader, now.ranks)
+    present = BatchForm.of(loader, now.ranks)
     is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
     if (before.ranks, before.in_turns) != (now.ranks, now.in_turns) or not present.size:
         return None
@@ -233,7 +233,7 @@ def _for_batch_size(position: Position, loader: Any, before: Division, now: Divi
         return None
     count, passes = position.passes or (0, {})
     # A StatefulDataLoader and an earlier release save no batching.
-    saved = Batching.saved_in(passes.get(count - 1))
+    saved = BatchForm.saved_in(passes.get(count - 1))
     if passes and not saved and before.samples == before.ranks:
         # Up to release 0.6.0, this also stands for a loader that skips batches. The digests will tell.
         return position

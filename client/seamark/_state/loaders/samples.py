@@ -1,7 +1,7 @@
 """Converts a position to another batch size, so that a loader continues after the same samples.
 
-A position counts the items of an iterable. Each of its passes over a DataLoader also saves a `Batching`, which says how
-many samples these items stand for. The rules here are pure.
+A position counts the items of an iterable. Each of its passes over a DataLoader also saves a `BatchForm`, which says
+how many samples these items stand for. The rules here are pure.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
 
 BATCHING = "batching"
-"""The key of a saved pass under which it has the fields of its `Batching`."""
+"""The key of a saved pass under which it has the fields of its `BatchForm`."""
 MOST_AHEAD = 8
 """The most batches by which a saved pass may be behind the iterable around it."""
 
 
-class Batching(NamedTuple):
+class BatchForm(NamedTuple):
     """How a pass over a DataLoader makes batches of its samples. It is saved as a tuple, so new fields come last.
 
     Attributes:
@@ -41,7 +41,7 @@ class Batching(NamedTuple):
     is_uniform: bool = True
 
     @classmethod
-    def of(cls, loader: object, ranks: int) -> Batching:
+    def of(cls, loader: object, ranks: int) -> BatchForm:
         """Describes ``loader`` in a job with ``ranks`` ranks."""
         try:
             return cls(batch_size_of(loader) or 0, _order_of(loader), ranks)
@@ -49,16 +49,16 @@ class Batching(NamedTuple):
             return cls(0, "", ranks)
 
     @classmethod
-    def saved_in(cls, saved_pass: Mapping[str, Any] | None) -> Batching | None:
+    def saved_in(cls, saved_pass: Mapping[str, Any] | None) -> BatchForm | None:
         """Returns the batching of a saved pass, or None if an earlier release has saved it."""
         fields = saved_pass and saved_pass.get(BATCHING)
         return cls(*fields[: len(cls._fields)]) if fields else None
 
-    def is_resized_to(self, now: Batching) -> bool:
+    def is_resized_to(self, now: BatchForm) -> bool:
         """Whether ``now`` has another batch size on the same ranks."""
         return self.ranks == now.ranks and self.size != now.size and 0 not in (self.size, now.size)
 
-    def has_order_of(self, other: Batching) -> bool:
+    def has_order_of(self, other: BatchForm) -> bool:
         """Whether both are known to yield the samples in the same order."""
         return bool(self.order) and self.order == other.order
 
@@ -107,7 +107,7 @@ def _order_of(loader: object) -> str:
     return f"{type(inner).__name__} {sizes}"
 
 
-def after_same_samples(position: Position, passes: Mapping[int, Batching], place: str) -> Resized | None:
+def after_same_samples(position: Position, passes: Mapping[int, BatchForm], place: str) -> Resized | None:
     """Converts ``position`` for an iterable whose open ``passes``, by number, may have another batch size now.
 
     Call it after the iterable's first item. ``place`` names the iterable in the text. Returns None if nothing has
@@ -117,7 +117,7 @@ def after_same_samples(position: Position, passes: Mapping[int, Batching], place
     ended = count - len(saved)
     pairs = {}
     for number, saved_pass in saved.items():
-        before = Batching.saved_in(saved_pass)
+        before = BatchForm.saved_in(saved_pass)
         # If the iterable repeats one loader, its first pass stands for the saved one.
         now = next(iter(passes.values()), None) if ended else passes.get(number)
         if before is None or now is None:
@@ -143,7 +143,7 @@ def after_same_samples(position: Position, passes: Mapping[int, Batching], place
     return _resized_groups(position, before, now, place)
 
 
-def _growth_of_items(before: Batching, now: Batching) -> Fraction:
+def _growth_of_items(before: BatchForm, now: BatchForm) -> Fraction:
     """Returns the samples of an item now, relative to those before. A wrapper may make one item of several batches."""
     if not before.is_resized_to(now):
         return Fraction(1)
@@ -152,7 +152,7 @@ def _growth_of_items(before: Batching, now: Batching) -> Fraction:
     return Fraction(now.size, before.size)
 
 
-def resized(position: Position, before: Batching, now: Batching, place: str, *, ended: int = 0) -> Resized:
+def resized(position: Position, before: BatchForm, now: BatchForm, place: str, *, ended: int = 0) -> Resized:
     """Converts the position of an iterable with one item for each batch, which has ``ended`` some whole passes."""
     is_unused = position.is_last_unused
     used = position.taken - is_unused - ended * before.length
@@ -175,7 +175,7 @@ def resized(position: Position, before: Batching, now: Batching, place: str, *, 
     return _described(converted, before, now, place, repeated * now.ranks if is_known else None)
 
 
-def _resized_groups(position: Position, before: Batching, now: Batching, place: str) -> Resized:
+def _resized_groups(position: Position, before: BatchForm, now: BatchForm, place: str) -> Resized:
     """Converts the position of an iterable whose items have several batches. All earlier ones are loaded again."""
     items, rest = divmod(position.taken - position.is_last_unused, _growth_of_items(before, now))
     taken = items + position.is_last_unused
@@ -198,7 +198,7 @@ def _at_item(position: Position, taken: int, first_real: Callable[[int], int]) -
     return position._replace(taken=taken, states={}, digests={}, draws=draws, passes=(count, passes) if count else None)
 
 
-def _described(position: Position, before: Batching, now: Batching, place: str, repeated: int | None) -> Resized:
+def _described(position: Position, before: BatchForm, now: BatchForm, place: str, repeated: int | None) -> Resized:
     """Describes a conversion. ``repeated`` is the number of samples that are used again, or None if that is unknown."""
     change = f"the batch size has changed from {before.size} to {now.size}"
     if repeated is None:
