@@ -30,6 +30,7 @@ WAYS = {
     "lines_in_slices": FILES,
     "lines_in_a_generator": ["text", "binary"],
     "memmaps": ["binary"],
+    "written_memmap": ["binary"],
 }
 
 

@@ -260,6 +260,17 @@ def memmaps():
         rows = rows[3:]
 
 
+def written_memmap():
+    scores = None
+    for step in range(27):
+        if scores is None:
+            scores = np.memmap("scores", np.float32, "w+", shape=(27, 4, 4))
+        scores[step] = torch.randn(4, 4).numpy()
+        train(torch.tensor(scores[step // 2]))
+    scores.flush()
+    note(torch.tensor(np.fromfile("scores", np.float32)))
+
+
 model, optimizer = build()
 globals()[sys.argv[1]]()
 finish(model, seen)

@@ -31,7 +31,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
-from seamark._state.loaders.samples import BATCHING, BatchForm
+from seamark._state.loaders.samples import BATCHING, BatchForm, rescaled
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
 from seamark._state.schema import Position
@@ -307,7 +307,9 @@ class Pass:
 
     def measured_batching(self) -> BatchForm:
         """Returns `batching` with what is known after the first batch."""
-        return self.batching._replace(length=self.length(), first_take=self._first_take)
+        # A wrapper may still hold batches from before the pass was taken on.
+        order = "" if self.handed_before else self.batching.order
+        return self.batching._replace(order=order, length=self.length(), first_take=self._first_take)
 
     def packed(self) -> dict[str, Any]:
         """Returns the state of this pass as plain data."""
@@ -326,7 +328,7 @@ class Pass:
 
     def packed_alone(self) -> Saved:
         """Returns this pass as the only one of an iterable that is about to take it on."""
-        return 1, {0: self.packed() | {"handed before": self.handed}}
+        return 1, {0: self.packed() | {"handed before": self.handed, BATCHING: tuple(self.batching)}}
 
     def has_begun_like(self, saved: Mapping[str, Any]) -> bool:
         """Whether this is the pass that was ``saved``, possibly at another position."""
@@ -356,6 +358,8 @@ class Pass:
     def catch_up(self, iterator: Any) -> None:
         """Discards the batches that the saved pass had yielded before it was taken on, and keeps the RNG state."""
         due = self._saved.get("handed before", 0) if self._saved and self.can_begin_again else 0
+        if (before := BatchForm.saved_in(self._saved)) and before.is_resized_to(self.batching):
+            due = rescaled(due, before.size, self.batching.size)
         if self.handed < due:
             random_numbers, progress = get_random_numbers(), ReplayProgress(lambda: self.name, due)
             for _ in itertools.islice(iterator, due - self.handed):

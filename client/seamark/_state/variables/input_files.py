@@ -145,42 +145,45 @@ def _has_other_threads() -> bool:
 def _position_after_next(file: Any) -> int | None:
     """Returns the position of a text file whose ``tell`` fails because ``next()`` was called, and leaves it there.
 
-    ``tell`` works again once the file has decoded another chunk. So this reads ahead that far, and then finds the
-    way back by reading from the start of an earlier line.
+    The file has decoded the bytes up to its buffer's position. This reads the lines that are left of these, counts
+    as many line feeds backwards in the bytes, and returns to the line that it finds.
     """
-    if type(file.buffer) is not io.BufferedReader:
+    if type(file.buffer) is not io.BufferedReader or _newline_of(file) in ("\r", "\r\n"):
         return None
     chunk_end = file.buffer.tell()
-    if (start := _earlier_line(file, chunk_end)) is None:
+    if not _has_plain_lines(file, chunk_end):
         return None
+    first = line = file.readline()
+    line_feeds = 0
+    while line.endswith("\n") and file.buffer.tell() == chunk_end:
+        line, line_feeds = file.readline(), line_feeds + 1
+    start = _start_of_line(file.fileno(), chunk_end, line_feeds)
+    file.seek(start)
+    # The script may have read a part of that line.
+    used = len(file.readline()) - len(first)
+    file.seek(start)
+    # This makes tell() work again.
     file.flush()
-    ahead, line = 0, ""
-    while file.buffer.tell() == chunk_end and (text := file.readline()):
-        ahead, line = ahead + len(text), text
-    end = file.tell()
-    for first in (start, 0):
-        if (length := _characters_between(file, first, end, line)) >= ahead:
-            file.seek(first)
-            file.read(length - ahead)
-            break
+    file.read(used)
     return int(file.tell())
 
 
-def _characters_between(file: Any, start: int, end: int, last_line: str) -> int:
-    """Returns the length of the text from ``start`` to ``end``, which follows ``last_line``."""
-    file.seek(start)
-    length = 0
-    for line in iter(file.readline, ""):
-        length += len(line)
-        if line.endswith(last_line) and file.tell() == end:
-            break
-    return length
+def _start_of_line(descriptor: int, offset: int, lines_back: int) -> int:
+    """Returns the offset of the line that begins ``lines_back`` lines before the one with the byte at ``offset``."""
+    while offset:
+        size = min(offset, MARGINS[0])
+        offset -= size
+        before, *lines = os.pread(descriptor, size, offset).rsplit(b"\n", lines_back + 1)
+        if len(lines) > lines_back:
+            return offset + len(before) + 1
+        lines_back -= len(lines)
+    return 0
 
 
-def _earlier_line(file: Any, offset: int) -> int | None:
-    """Returns the offset of a line well before ``offset``, or None if it is not safe to read the text around there."""
+def _has_plain_lines(file: Any, offset: int) -> bool:
+    """Whether the text around ``offset`` can be decoded from the start of any line, and each ends with a line feed."""
     if "\n".encode(file.encoding).removeprefix(codecs.BOM_UTF8) != b"\n" or file.encoding.startswith("iso2022"):
-        return None
+        return False
     for margin in MARGINS:
         first = max(offset - 2 * margin, 0)
         data = os.pread(file.fileno(), offset + 2 * margin - first, first)
@@ -191,7 +194,6 @@ def _earlier_line(file: Any, offset: int) -> int | None:
         try:
             codecs.getincrementaldecoder(file.encoding)(file.errors).decode(data[begin:], is_at_end)
         except UnicodeError:
-            return None
-        # After a lone carriage return, one place can have several positions.
-        return first + begin if data.count(b"\r", 0, -1) == data.count(b"\r\n") else None
-    return None
+            return False
+        return data.removesuffix(b"" if is_at_end else b"\r").count(b"\r") == data.count(b"\r\n")
+    return False

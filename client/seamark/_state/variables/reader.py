@@ -29,11 +29,10 @@ from torch import nn
 
 from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
-from seamark._state.known_losses import note_lost
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
 from seamark._state.variables import first_use, functions, input_files, kinds
-from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path
+from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path, shown
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.nodes import has_weights, reachable
 from seamark._state.variables.watches import LongWatch
@@ -72,6 +71,7 @@ class VariableReader:
         lost: the variables and attributes that could not be given their values.
         left_as_made: those that are left as the setup made them, because they belong to a value that is missing.
         files: the path, object and saved position of each input file.
+        missing_files: the names of the input files and memmaps that are gone, or too short for their positions.
         old_iterators: the baseline's iterators that have a saved position, each with that position.
     """
 
@@ -86,6 +86,7 @@ class VariableReader:
         """By node number, the class of each new object that lacks attributes, and their names."""
         self._path: Path = ()
         self.files: list[tuple[Path, Any, int]] = []
+        self.missing_files: list[str] = []
         self.lost: list[Path] = []
         self.left_as_made: list[Path] = []
         self.old_iterators: list[tuple[Any, Any]] = []
@@ -143,7 +144,9 @@ class VariableReader:
 
     def seek_files(self) -> None:
         """Moves the input files that `apply` has met to their positions. Call it after the iterators have read them."""
-        self.lost += [path for path, file, position in self.files if not input_files.seek(file, position)]
+        for path, file, position in self.files:
+            if not input_files.seek(file, position):
+                self.missing_files.append(shown(path))
 
     def _try(self, path: Path | None, action: Callable[..., Any], *arguments: Any) -> Any:
         self._path = path or self._path
@@ -316,7 +319,7 @@ class VariableReader:
                 return input_files.reopened_memmap(present, node)
             file = input_files.reopened_file(present, *node[1:-1])
         except OSError:
-            note_lost(f"the position in {node[1]}, which is missing or shorter now")
+            self.missing_files.append(node[1])
             raise _Missing from None
         self.files.append((self._path, file, int(node[-1])))
         return file

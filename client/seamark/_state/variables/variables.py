@@ -15,6 +15,7 @@ import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.user_code import is_users_class
+from seamark._state.known_losses import note_lost
 from seamark._state.random_numbers import is_generator, set_state
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
@@ -300,6 +301,8 @@ class Variables:
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
         second.seek_files()
+        for name in second.missing_files:
+            note_lost(f"the position in {name}, which is missing or shorter now")
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         as_made = list(map(shown, second.left_as_made))
         SUSPECTS.add_lost(as_made, first_use.REASON)

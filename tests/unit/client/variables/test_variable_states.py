@@ -249,11 +249,11 @@ INPUTS = {
     "queue": lambda _: queue.LifoQueue(),
     "queue of processes": lambda _: multiprocessing.get_context("fork").Queue(),
     "pipe": lambda _: multiprocessing.Pipe()[0],
-    "file": lambda opened: opened("r"),
     "thread": lambda _: Producer(),
     "environments": lambda _: of_a_library(pipes=multiprocessing.Pipe()),
 }
 NO_INPUTS = {
+    "file": lambda opened: opened("r"),
     "log": lambda opened: opened("a+"),
     "closed file": lambda opened: (file := opened("rb")).close() or file,
     "data set": lambda opened: Lines(opened("r")),

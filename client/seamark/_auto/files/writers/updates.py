@@ -66,6 +66,9 @@ class FileUpdates:
             self._new.add(path)
             is_own |= self._owns_new
         self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or path in self._own)
+        if access == "mapped":
+            # A resume has restored the file without knowing how the script opens it.
+            file.access = access
         if reopens_in is not None:
             file.is_reopened = True
             self._record(path, reopens_in)

@@ -1,0 +1,107 @@
+"""The position of a file or memmap that a script reads: asking for it changes nothing, and it leads back there."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import random
+import threading
+
+import numpy as np
+import pytest
+
+from seamark._state.variables import input_files
+
+
+def random_text(numbers: random.Random, ending: str) -> str:
+    longest = numbers.choice([3, 80, 30_000])
+    lengths = (numbers.randint(0, longest) for _ in range(300_000 // longest))
+    return ending.join(numbers.choice("aé€") * length for length in lengths) + numbers.choice(["", ending])
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_a_text_file_goes_on_where_it_was_however_it_is_read(tmp_path, seed: int) -> None:
+    numbers, path = random.Random(seed), tmp_path / "corpus"
+    encoding, newline = numbers.choice(["utf-8", "utf-8-sig", "cp1252"]), numbers.choice([None, "", "\n"])
+    path.write_bytes(random_text(numbers, numbers.choice(["\n", "\r\n"])).encode(encoding))
+    with path.open(encoding=encoding, newline=newline) as file, path.open(encoding=encoding, newline=newline) as twin:
+        for _ in range(6):
+            size, lines = numbers.choice([0, 5, 20_000]), numbers.choice([1, 3, 900])
+            for each in (file, twin):
+                each.read(size)
+            assert [next(file, "") for _ in range(lines)] == [next(twin, "") for _ in range(lines)]
+            _, *description, position = input_files.packed_file(file)
+            with input_files.reopened_file(None, *description) as again:
+                assert input_files.seek(again, int(position))
+                following = twin.read(50)
+                assert (again.read(50), file.read(50)) == (following, following)
+
+
+@pytest.mark.parametrize(
+    ("data", "encoding"),
+    [(b"a\rb\n" * 9, "utf-8"), (b"a\n" * 9_000 + b"\xff", "utf-8"), ("a\n".encode("utf-16") * 9, "utf-16")],
+    ids=["lone carriage returns", "an invalid byte ahead", "two bytes for a line feed"],
+)
+def test_a_file_that_is_not_safe_to_search_is_left_alone(tmp_path, data: bytes, encoding: str) -> None:
+    (tmp_path / "corpus").write_bytes(data)
+    with open(tmp_path / "corpus", encoding=encoding) as file, open(tmp_path / "corpus", encoding=encoding) as twin:
+        assert next(file) == next(twin)
+        assert input_files.position_in(file) is None
+        assert next(file) == next(twin)
+
+
+def test_a_text_file_has_no_position_while_a_thread_may_read_it(tmp_path) -> None:
+    (tmp_path / "corpus").write_text("a\nb\n")
+    started, done = threading.Event(), threading.Event()
+    reader = threading.Thread(target=lambda: started.set() or done.wait())
+    with open(tmp_path / "corpus") as file:
+        reader.start()
+        started.wait()
+        try:
+            assert input_files.position_in(file) is None
+        finally:
+            done.set()
+            reader.join()
+        assert input_files.position_in(file) == 0
+
+
+def test_only_a_file_that_is_open_for_reading_counts(tmp_path) -> None:
+    path = tmp_path / "corpus"
+    path.write_bytes(gzip.compress(b"a\nb\n"))
+    with path.open("rb") as binary, gzip.open(path, "rt") as text, path.open("a") as log, path.open("r+") as both:
+        assert list(map(input_files.is_input_file, (binary, text, log, both, io.StringIO()))) == [1, 1, 0, 0, 0]
+    assert not input_files.is_input_file(binary)
+
+
+def test_a_file_that_has_become_shorter_has_lost_its_position(tmp_path) -> None:
+    (tmp_path / "corpus").write_bytes(b"abc")
+    with open(tmp_path / "corpus", "rb") as file:
+        assert (input_files.seek(file, 3), input_files.seek(file, 4)) == (True, False)
+
+
+def test_a_path_below_the_working_directory_is_saved_without_it(tmp_path, monkeypatch) -> None:
+    (tmp_path / "corpus").write_bytes(b"abc")
+    monkeypatch.chdir(tmp_path)
+    with open(tmp_path / "corpus", "rb") as file:
+        assert input_files.packed_file(file)[1] == "corpus"
+    assert input_files.packed_memmap(np.memmap("corpus", mode="r"))[1] == "corpus"
+
+
+@pytest.mark.parametrize("view", [np.s_[:], np.s_[7:], np.s_[::-2, 1], np.s_[3]])
+def test_a_view_of_a_memmap_is_mapped_again(tmp_path, view) -> None:
+    np.save(tmp_path / "shard.npy", np.arange(60_000, dtype=np.int32).reshape(-1, 6))
+    array = np.load(tmp_path / "shard.npy", mmap_mode="r")[view]
+    node = input_files.packed_memmap(array)
+    again = input_files.reopened_memmap(None, node)
+    assert np.array_equal(again, array)
+    assert input_files.packed_memmap(again[1:]) == input_files.packed_memmap(array[1:])
+    assert input_files.reopened_memmap(array, node) is array
+
+
+def test_a_memmap_that_has_created_its_file_does_not_empty_it(tmp_path) -> None:
+    array = np.memmap(tmp_path / "scores", np.float32, "w+", shape=8)
+    array[:] = 3
+    node = input_files.packed_memmap(array)
+    assert input_files.reopened_memmap(None, node).tolist() == [3] * 8
+    with pytest.raises(OSError, match="no mode for reading"):
+        input_files.reopened_memmap(None, (*node[:2], "w+", *node[3:]))
