@@ -21,6 +21,7 @@ WAYS = {
     "two_at_once": ["plain", "workers", "stream"],
     "prefetched": LOADERS,
     "prefetched_early": LOADERS,
+    "prefetched_far": ["plain", "workers"],
     "numbered": LOADERS,
     "kept_generators": LOADERS,
     "generator_of_each_pass": LOADERS,

@@ -145,6 +145,24 @@ def prefetched_early():
         prefetcher = Prefetcher(loader)
 
 
+class FarAhead(Prefetcher):
+    def __init__(self, loader):
+        self.batches = iter(loader)
+        self.coming = [next(self.batches, None) for _ in range(3)]
+
+    def take(self):
+        self.coming.append(next(self.batches, None))
+        return self.coming.pop(0)
+
+
+def prefetched_far():
+    loader = new_loader()
+    for _ in range(3):
+        prefetcher = FarAhead(loader)
+        for batch in prefetcher:
+            train(batch)
+
+
 def numbered():
     loader = new_loader()
     batches = enumerate(loader)

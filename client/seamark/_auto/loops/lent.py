@@ -104,7 +104,8 @@ def started_generators_in(wrapper: Any) -> list[Any]:
     for iterator in found:
         # A zip has its iterators in a tuple.
         members = iterator.__reduce__()[1] if type(iterator) is zip else gc.get_referents(iterator)
-        found += [each for each in members if issubclass(type(each), Iterator)][: MOST_INSIDE - len(found)]
+        inner = [each for each in members if issubclass(type(each), Iterator) and type(each) is not LentIterator]
+        found += inner[: MOST_INSIDE - len(found)]
     return [each for each in found[1:] if inspect.isgenerator(each) and each.gi_suspended]
 
 

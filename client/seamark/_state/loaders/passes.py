@@ -365,7 +365,8 @@ class Pass:
             for _ in itertools.islice(iterator, due - self.handed):
                 progress.after(self.handed)
             put_back_random_numbers(random_numbers)
-        self.handed_before = self.handed
+        # The new owner may be a wrapper that has loaded these ahead.
+        self.handed_before, self._first_take = self.handed, 0
 
     def _skip_if_due(self, iterator: Any) -> None:
         gap = range(self._issued, self._jump.stop)
