@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -33,6 +34,47 @@ def digest_of_batch(batch: object, *, reads_gpus: bool = True) -> int:
     return digest
 
 
+def digest_of_data(batch: object) -> int:
+    """Returns a checksum of the tensors and arrays that a batch has in host memory, or 0 if it has none.
+
+    Small vectors are left out, because a time stamp or an id of each sample differs between any two runs.
+    """
+    digest = 0
+    with contextlib.suppress(Exception):
+        arrays = [(array, math.prod(array.shape)) for array in _arrays(batch, VALUES)]
+        largest = max((size for _, size in arrays), default=0)
+        for array, size in arrays:
+            for piece in _pieces(array, VALUES, False) if array.ndim > 1 or size == largest else ():
+                digest = zlib.crc32(piece, digest)
+    return digest
+
+
+class TracedBatch(NamedTuple):
+    """The digest of a loop's item, and whether it covers data instead of, for example, the number of a step."""
+
+    digest: int = 0
+    has_data: bool = False
+
+    @classmethod
+    def of(cls, batch: object) -> TracedBatch:
+        """Digests the part of ``batch`` that is in host memory."""
+        digest = digest_of_data(batch)
+        return cls(digest or digest_of_batch(batch, reads_gpus=False), has_data=bool(digest))
+
+
+def _arrays(value: Any, room: int) -> Iterator[Any]:
+    numpy = sys.modules.get("numpy")
+    if isinstance(value, torch.Tensor):
+        if value.is_cpu and not value.is_nested:
+            yield value
+    elif numpy and isinstance(value, numpy.ndarray):
+        yield value
+    elif room > 0 and not isinstance(value, str | bytes | int | float | torch.nn.Module | torch.optim.Optimizer):
+        contents = _some_contents(value, room)
+        for item in contents:
+            yield from _arrays(item, (room - 1) // len(contents))
+
+
 def _pieces(value: Any, room: int, reads_gpus: bool) -> Iterator[bytes]:
     numpy = sys.modules.get("numpy")
     if isinstance(value, torch.Tensor):
@@ -49,11 +91,15 @@ def _pieces(value: Any, room: int, reads_gpus: bool) -> Iterator[bytes]:
     elif isinstance(value, int | float):
         yield repr(value).encode()
     elif room > 0 and not isinstance(value, torch.nn.Module | torch.optim.Optimizer):
-        contents = _contents(value)
-        # Few enough that each has room for contents of its own.
-        contents = contents[:: len(contents) // max(room // 8, 8) + 1]
+        contents = _some_contents(value, room)
         for item in contents:
             yield from _pieces(item, (room - 1) // len(contents), reads_gpus)
+
+
+def _some_contents(value: Any, room: int) -> Sequence[Any]:
+    contents = _contents(value)
+    # Few enough that each has room for contents of its own.
+    return contents[:: len(contents) // max(room // 8, 8) + 1]
 
 
 def _contents(value: Any) -> Sequence[Any]:

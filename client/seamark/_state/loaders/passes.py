@@ -32,6 +32,7 @@ from seamark._state.loaders.counters import counters_of, generators_in, numbers_
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
 from seamark._state.loaders.samples import BATCHING, BatchForm, rescaled
+from seamark._state.loaders.traced_batches import note_batch
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
 from seamark._state.schema import Position
@@ -194,6 +195,8 @@ class Pass:
         if self._draws_here:
             self._later[self.handed] = 0, self._in_this_process.states()
         self.handed += 1
+        if (STEPS.is_traced or self.handed == 1) and self.is_in_order:
+            note_batch(self.kind, self.handed, batch)
         if passes is None:
             self._forget_until(self.handed - REMEMBERED)
         elif self._jump:
