@@ -25,6 +25,17 @@ PATIENCE = 2.0
 MOST_COMPARED = 32
 """The number of records that are kept after each step from which the run may resume."""
 
+WEIGHTS, OPTIMIZER_STATE = "weights", "optimizer state"
+"""The digests of a step that begins with a snapshot or a restore."""
+GRADIENTS = "gradients of optimizer "
+"""The prefix of the digests that an optimizer's first update after a snapshot has. Its number is appended."""
+OPTIMIZER, STEPS_ON_GPU = "optimizer", "step counts on a GPU"
+"""The digests of the optimizers' step counts in host memory, and of those on a GPU."""
+DATA, BATCH = "data", "batch"
+"""The digest of the loop's item if that has arrays in host memory, and otherwise."""
+RNG = "RNG state of "
+"""The prefix of the digests of the global generators."""
+
 _SIGNATURE = b"seamark trace 1\n"
 
 
@@ -33,14 +44,19 @@ class DamagedTrace(ValueError):
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a rank has observed in one step, before the step's first update.
+    """What a rank has observed in one step.
+
+    Releases compare the digests whose names they both know, so a digest that is computed differently needs a new name.
 
     Attributes:
         rates: the learning rates.
-        digests: numbers that stand for the batch, each RNG state and the optimizers' progress, by name.
+        digests: numbers that stand for the state before the first backward pass, and for gradients, by name.
         losses: the scalars from which the step's first backward passes have started.
         precision: the machine epsilon of the least precise of them.
         on_gpu: whether the losses were computed on a GPU.
+        update_at: the number of losses before the step's first update; None if it has made none.
+        gradient_norm: the norm of a sample of the first gradients that have a digest.
+        batches: for each loader, the digests of its first batches since the step has begun, by their count.
     """
 
     step: int
@@ -49,6 +65,14 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     losses: tuple[float, ...] = ()
     precision: float = 0.0
     on_gpu: bool = False
+    update_at: int | None = 1
+    gradient_norm: float = 0.0
+    batches: dict[str, dict[int, int]] = {}
+
+    @property
+    def is_of_step(self) -> bool:
+        """Whether the step itself was observed, and not only batches."""
+        return bool(self.digests or self.rates or self.losses)
 
 
 class RankTrace(msgspec.Struct, frozen=True):
@@ -59,6 +83,7 @@ class RankTrace(msgspec.Struct, frozen=True):
         ranks: the world size.
         suspects: the objects that the snapshots may not cover.
         checkpoints: the steps of the run's latest checkpoints, whose records must be kept.
+        gpu: the model of the GPU; empty without one.
     """
 
     run: str
@@ -66,6 +91,7 @@ class RankTrace(msgspec.Struct, frozen=True):
     records: list[StepRecord] = []
     suspects: tuple[str, ...] = ()
     checkpoints: tuple[int, ...] = ()
+    gpu: str = ""
 
     def encode(self) -> bytes:
         """Returns the stored form: a signature, a CRC-32, and MessagePack."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from seamark.protocol.messages import DIFFERS, NOT_CHECKED, Incident, JobStatus, MemberStatus, Pace, ResumeCheck
+from seamark.protocol.messages import CLOSE, DIFFERS, IDENTICAL, Incident, JobStatus, MemberStatus, Pace, ResumeCheck
 from seamarkd.common.detectors import is_bad_step, is_planned
 from seamarkd.common.jobs import FAILED_STATES, first_line
 from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
@@ -178,7 +178,7 @@ def job_view(
 
 def _check(check: ResumeCheck) -> CheckView:
     verdict = check.verdict
-    tone: Tone = "bad" if verdict.outcome == DIFFERS else "quiet" if verdict.outcome == NOT_CHECKED else "good"
+    tone: Tone = "bad" if verdict.outcome == DIFFERS else "good" if verdict.outcome in (IDENTICAL, CLOSE) else "quiet"
     return CheckView(check, tone, suspect_lines(verdict), resume_chart(verdict))
 
 

@@ -53,3 +53,25 @@ def test_the_steps_after_a_snapshot_are_recorded_without_a_synchronization(memor
 @pytest.mark.parametrize("compiled", ["model", "step"])
 def test_recording_compiles_nothing_on_a_gpu(memory, compiled):
     assert added_compilations("cuda", compiled, memory) == 0
+
+
+def test_a_fused_optimizer_is_digested_without_a_synchronization(memory):
+    model = torch.nn.Linear(4, 1, device="cuda")
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    inputs = torch.randn(8, 4, device="cuda")
+    state = seamark.track(None, model=model, optimizer=optimizer)
+    recorder = Recorder(state._objects, state._objects.batches_left)
+    for step in range(3):
+        torch.cuda.set_sync_debug_mode("error")
+        try:
+            recorder.begin(step, has_snapshot=step == 1)
+            model(inputs).square().mean().backward()
+            optimizer.step()
+            recorder.end()
+        finally:
+            torch.cuda.set_sync_debug_mode("default")
+    recorder.wait_for(3)
+    digests = [*{record.step: record.digests for record in recorder.collect()}.values()]
+    assert len({each[traces.STEPS_ON_GPU] for each in digests}) == 3
+    of_snapshot = {traces.WEIGHTS, traces.OPTIMIZER_STATE, f"{traces.GRADIENTS}0"}
+    assert [of_snapshot & each.keys() for each in digests] == [set(), of_snapshot, set()]

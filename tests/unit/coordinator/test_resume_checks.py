@@ -112,7 +112,13 @@ def test_the_metrics_and_the_accounts_count_each_outcome():
     job.tell(OTHER)
     job.tell(ResumeVerdict(5, CLOSE, "of a second loop"))
     metrics = measure(job.core, job.now)
-    assert metrics["seamark_resume_checks_total"] == {"identical": 0, "close": 1, "differs": 1, "not_checked": 1}
+    assert metrics["seamark_resume_checks_total"] == {
+        "identical": 0,
+        "close": 1,
+        "incomplete": 0,
+        "differs": 1,
+        "not_checked": 1,
+    }
     assert metrics["seamark_job_resume_differs"] == {"job": 1.0}
     stored = job.core.accounts.take_unsaved(job.now, all_jobs=True)
     (time,) = [from_json(value, JobTime) for key, value in stored.items() if "/t/" in key]

@@ -11,22 +11,26 @@ import threading
 import time
 import weakref
 
+import torch
+
 from seamark._base import urls
 from seamark._base.environment import STOP_IF_DIFFERENT
 from seamark._engine.pacing import NEVER
-from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of
+from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
+from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.resizing import RESIZING
+from seamark._state.loaders.traced_batches import listen_to_batches
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
 from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
 from seamark._torch.background import Background
 from seamark._torch.group import barrier, decide, own_rank, world_size
-from seamark._worker.activity.steps import STEPS
+from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.connection.notices import abort_job, report_losses, report_verdict
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.errors.suspects import SUSPECTS
@@ -65,7 +69,9 @@ class ResumeChecker:
         self._first: dict[int, StepRecord] = {}
         """The records of earlier attempts, until the verdict. A further failure before then is judged by them too."""
         self._expected: list[int] = []
-        self._why_not = ""
+        self._why_not = self._first_gpu = ""
+        self._is_same_training = True
+        """Whether the resumed run is meant to equal an undisturbed one."""
         self._is_pending = self._is_unsent = False
         self._after_vote, self._reported_step = -1, run.step - 1
         self._reported_at = self._recorded_at = time.monotonic()
@@ -81,17 +87,20 @@ class ResumeChecker:
         run, self._is_pending = self._run, True
         trace, self._why_not = self._trace.find(run.step, is_in_directory=self._source != "memory")
         if saved.get("generators", (0, self._ranks))[1] != self._ranks:
-            self._why_not = "the world size has changed"
+            self._why_not, self._is_same_training = "the world size has changed", False
         elif run.repeats_bad_step:
             self._why_not = "a bad step is computed again"
         elif run.is_of_parent:
-            self._why_not = "the run starts from its parent"
+            self._why_not, self._is_same_training = "the run starts from its parent", False
         elif trace:
             self._first = {record.step: record for record in trace.records}
             # The first pass may have made the updates that this one leaves out.
             last = run.guard.first_left_out(run.step)
-            self._expected = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
+            repeated = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
+            self._expected = repeated if any(self._first[step].is_of_step for step in repeated) else []
+            self._first_gpu = trace.gpu
             SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
+        SUSPECTS.add_possible(_cudnn_dropouts(self._state), "cuDNN has its own RNG for dropout between an RNN's layers")
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
         if self._expected and self._stops:
@@ -113,21 +122,26 @@ class ResumeChecker:
         self._after_vote = step + 1 if self._snapshots.voted_at == step and self._wants_record() else -1
         with contained():
             self._recorder.end()
+            self._recorder.window = None
+            listen_to_batches(self._after_batch)
             if self._run.saved_step != self._resumed_from:
                 with self._lock:
                     self._trace.note_checkpoint(self._run.saved_step)
             self._collect()
             if is_due:
-                self._recorder.begin(step)
+                self._recorder.begin(step, has_snapshot=step == self._run.latest_snapshot)
         upcoming = self._next_recorded(step + 1)
         # A step's batch is fetched before the step begins.
         STEPS.is_traced = is_due or upcoming == step + 1 or STEPS.is_observed
         return step + 1 if STEPS.is_traced else upcoming - 1
 
     def _wants_record(self) -> bool:
+        return not self._has_enough() or time.monotonic() > self._recorded_at + SAMPLE_EVERY
+
+    def _has_enough(self) -> bool:
+        """Returns whether a resume from the latest snapshot would compare no further record."""
         first = self._run.latest_snapshot
-        is_enough = sum(step >= first for step in self._records) >= MOST_COMPARED
-        return not is_enough or time.monotonic() > self._recorded_at + SAMPLE_EVERY
+        return sum(step >= first for step in self._records) >= MOST_COMPARED
 
     def _next_recorded(self, step: int) -> int:
         if step < self._run.latest_snapshot + FOLLOWED_STEPS:
@@ -150,6 +164,22 @@ class ResumeChecker:
             self._end_probe()
         with contained():
             self._collect()
+
+    @timed
+    def _after_batch(self, loader: str, number: int, batch: object) -> None:
+        run, recorder = self._run, self._recorder
+        if recorder.window is None:
+            # A new pass may be an evaluation, which few of the recorded steps would meet by chance.
+            if number > 1 or self._has_enough():
+                return
+            recorder.window = BatchWindow(run.step if run.is_in_step else run.step - 1, is_whole=False)
+            STEPS.is_traced = True
+            STEPS.wake()
+        with contained():
+            count = recorder.add_batch(loader, number, batch)
+            # A single batch is stored with the next observation.
+            if count > 1 and is_milestone(count):
+                self._collect()
 
     def _end_probe(self) -> None:
         """Saves the record of the step after SIGTERM, and exits."""
@@ -183,10 +213,10 @@ class ResumeChecker:
     def end(self) -> None:
         """Ends the recording after the loop. If no vote has brought the verdict, each rank judges for itself."""
         self._recorder.end()
+        listen_to_batches(None)
         STEPS.is_traced = True
         with contained():
-            if self._is_pending and (voting := self._snapshots.voting):
-                voting.ends_within(PATIENCE)
+            self.wait_for_vote()
             if self._is_pending:
                 self._recorder.wait_for(math.inf)
                 self._collect()
@@ -206,6 +236,15 @@ class ResumeChecker:
             abort_job(_reason_to_stop(verdict))
         else:
             self._snapshots.holds.discard(HOLD)
+
+    def hold_snapshot(self) -> None:
+        """Takes no further snapshot, so that a failure repeats steps. Call it in the same step on all ranks."""
+        self._snapshots.holds.add("steps are to be repeated")
+
+    def wait_for_vote(self) -> None:
+        """Waits a short time for the vote that is under way, which may bring the verdict."""
+        if self._is_pending and (voting := self._snapshots.voting):
+            voting.ends_within(PATIENCE)
 
     def _wait_for_writer(self) -> None:
         if self._writer:
@@ -238,8 +277,10 @@ class ResumeChecker:
     def _finding(self, step: int) -> Finding:
         again = {each: self._records[each] for each in self._expected if each < step and each in self._records}
         finding = compare(self._first, again, self._resumed_from)
-        lost = (*known_losses(), *SUSPECTS.lost)
-        return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible)
+        if known_losses() and self._is_same_training:
+            finding = with_known_loss(finding, self._resumed_from)
+        lost, gpus = (*known_losses(), *SUSPECTS.lost), (self._first_gpu, self._trace.gpu)
+        return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible, gpus=gpus)
 
     def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
         return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
@@ -284,6 +325,18 @@ class ResumeChecker:
                     report_losses(losses)
 
             self._writer.start(pass_on)
+
+
+def _cudnn_dropouts(state: TrackedState) -> list[str]:
+    """Returns the names of the recurrent layers whose dropout has a state that torch can't read."""
+    if not (torch.cuda.is_initialized() and torch.backends.cudnn.enabled):
+        return []
+    modules = (found for name, model in state.state.models() for found in model.named_modules(prefix=name))
+    return [
+        f"the dropout of {name}"
+        for name, module in modules
+        if isinstance(module, torch.nn.RNNBase) and module.dropout and module.num_layers > 1
+    ]
 
 
 def _reason_to_stop(verdict: ResumeVerdict) -> str:

@@ -7,15 +7,28 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 import torch
 from msgspec.structs import replace
 
-from seamark._engine.resume_check.comparison import BATCH, OPTIMIZER, RNG
+from seamark._engine.resume_check.batch_window import BatchWindow
+from seamark._engine.resume_check.samples import Sample, sample_gradients, sample_state, to_host
+from seamark._state.loaders.batch_digest import TracedBatch
 from seamark._state.random_numbers import get_random_numbers
 from seamark._state.tracked_state import TrackedState
-from seamark._storage.traces import StepRecord
+from seamark._storage.traces import (
+    BATCH,
+    DATA,
+    GRADIENTS,
+    OPTIMIZER,
+    OPTIMIZER_STATE,
+    RNG,
+    STEPS_ON_GPU,
+    WEIGHTS,
+    StepRecord,
+)
 from seamark._torch import gpu
 from seamark._torch.hooks import BackwardHook
 from seamark._torch.modules import loss_scale
@@ -28,12 +41,13 @@ MOST_LOSSES, MOST_RATES = 4, 8
 """The number of backward passes and of distinct learning rates that are recorded in a step."""
 
 
-class _Observation(NamedTuple):
-    """A record without its latest loss. If that is copied from a GPU, it is valid once the event has happened."""
+class _Observation:
+    """Changes of a step's record. They may read copies from a GPU, and so have to wait for the ``events``."""
 
-    record: StepRecord
-    loss: torch.Tensor | None = None
-    copied: Any = None
+    def __init__(self, step: int) -> None:
+        self.step = step
+        self.changes: list[Callable[[StepRecord], StepRecord]] = []
+        self.events: list[Any] = []
 
 
 class Recorder:
@@ -41,6 +55,9 @@ class Recorder:
 
     Args:
         on_observed: a method that is called in the step, after each observation. Its object is not kept alive.
+
+    Attributes:
+        window: takes the batches of the latest step, also after `end`; None if these are not recorded.
     """
 
     def __init__(self, state: TrackedState, on_observed: Callable[[], None]) -> None:
@@ -48,12 +65,22 @@ class Recorder:
         self._observations: deque[_Observation] = deque()
         self._latest = StepRecord(-1)
         self._hook: BackwardHook | None = None
-        self._record: StepRecord | None = None
         self._step = self._thread = self._losses = 0
+        self._has_snapshot = self._is_observed = self._has_updated = False
+        self._without_gradients: dict[int, int] = {}
+        """The numbers of the optimizers whose first gradients since the latest snapshot are missing, by their id."""
+        self.window: BatchWindow | None = None
 
-    def begin(self, step: int) -> None:
-        """Starts recording the step that the calling thread is about to run. Call `end` before the next one."""
-        self._step, self._thread, self._record, self._losses = step, threading.get_ident(), None, 0
+    def begin(self, step: int, *, has_snapshot: bool) -> None:
+        """Starts recording the step that the calling thread is about to run. Call `end` before the next one.
+
+        With ``has_snapshot``, a run may resume from this step, so its state and its first gradients are recorded too.
+        """
+        self._step, self._thread, self._losses = step, threading.get_ident(), 0
+        self._has_snapshot, self._is_observed, self._has_updated = has_snapshot, False, False
+        self.window = BatchWindow(step, is_whole=True)
+        if has_snapshot:
+            self._without_gradients = {id(found): number for number, found in enumerate(self._optimizers())}
         method = weakref.WeakMethod(self._before_backward)
         self._hook = BackwardHook(lambda outputs: (found := method()) and found(outputs), only_losses=True)
         UPDATES.call_before_write(self.before_update)
@@ -66,64 +93,108 @@ class Recorder:
             UPDATES.cancel(self.before_update)
 
     def before_update(self, optimizer: object = None) -> None:
-        """Records a step that updates its weights without a backward pass."""
-        if self._record is None:
+        """Records the first gradients of an optimizer, and a step that updates its weights without a backward pass."""
+        if not self._is_observed:
             self._observe(None)
+        if self._hook and not self._has_updated:
+            self._has_updated = True
+            # An update by hand is reported ahead of the backward pass that precedes it.
+            self._note(self._step, update_at=max(self._losses, 1))
+        if id(optimizer) in self._without_gradients and self._can_observe():
+            self._observe_gradients(optimizer)
+
+    def add_batch(self, loader: str, number: int, batch: object) -> int:
+        """Adds a batch to `window`. Returns how many batches of its loader that has now."""
+        assert self.window is not None
+        count = self.window.add(loader, number, TracedBatch.of(batch).digest)
+        self._note(self.window.step, batches=self.window.digests)
+        return count
+
+    def _note(self, step: int, **fields: Any) -> None:
+        observation = _Observation(step)
+        observation.changes.append(partial(replace, **fields))
+        self._observations.append(observation)
 
     def _before_backward(self, outputs: Any) -> None:
         if self._losses < MOST_LOSSES:
             self._observe(next(iter(outputs), None))
 
+    def _can_observe(self) -> bool:
+        return self._hook is not None and self._thread == threading.get_ident() and not gpu.is_capturing()
+
     @timed
     def _observe(self, root: object) -> None:
-        if self._hook is None or self._thread != threading.get_ident() or gpu.is_capturing():
+        if not self._can_observe():
             return
         self._losses += root is not None
         with contained():
-            self._record = self._record or StepRecord(self._step, self._rates(), self._digests())
-            self._observations.append(self._with_loss(self._record, root))
+            observation = _Observation(self._step)
+            if not self._is_observed:
+                self._is_observed = True
+                self._add_begin(observation)
+            self._add_loss(observation, root)
+            self._observations.append(observation)
+        if on_observed := self._on_observed():
+            on_observed()
+
+    @timed
+    def _observe_gradients(self, optimizer: object) -> None:
+        name = f"{GRADIENTS}{self._without_gradients.pop(id(optimizer))}"
+        with contained():
+            observation = _Observation(self._step)
+            observation.changes.append(partial(_with_gradients, name, sample_gradients(optimizer, observation.events)))
+            self._observations.append(observation)
         if on_observed := self._on_observed():
             on_observed()
 
     def wait_for(self, step: float) -> None:
-        """Waits until the GPU has copied the losses of the steps before ``step``. Any thread may call it."""
+        """Waits until the GPU has copied the values of the steps before ``step``. Any thread may call it."""
         for each in self._observations.copy():
-            if each.copied is not None and each.record.step < step:
-                each.copied.synchronize()
+            for event in each.events if each.step < step else ():
+                event.synchronize()
 
     def collect(self) -> Iterator[StepRecord]:
-        """Yields the records whose values have arrived. A step's record comes again with each further loss."""
-        while self._observations and (self._observations[0].copied is None or self._observations[0].copied.query()):
-            record, loss, copied = self._observations.popleft()
-            record = self._latest if self._latest.step == record.step else record
-            if loss is not None:
-                precision = max(record.precision, torch.finfo(loss.dtype).eps)
-                losses = (*record.losses, loss.item())
-                record = replace(record, losses=losses, precision=precision, on_gpu=copied is not None)
-            self._latest = record
-            yield record
+        """Yields the records whose values have arrived. A step's record comes again with each further observation."""
+        while self._observations and all(event.query() for event in self._observations[0].events):
+            observation = self._observations.popleft()
+            if self._latest.step != observation.step:
+                self._latest = StepRecord(observation.step)
+            for change in observation.changes:
+                self._latest = change(self._latest)
+            yield self._latest
 
-    def _with_loss(self, record: StepRecord, root: Any) -> _Observation:
+    def _add_begin(self, observation: _Observation) -> None:
+        optimizers, samples = self._optimizers(), {}
+        # Without an optimizer, nothing shows when the weights change.
+        update_at = None if optimizers else 1
+        observation.changes.append(partial(replace, rates=self._rates(), digests=self._digests(), update_at=update_at))
+        counts = (_first_entry(found).get("step") for found in optimizers)
+        if on_gpu := [count for count in counts if isinstance(count, torch.Tensor) and count.is_cuda]:
+            samples[STEPS_ON_GPU] = Sample(enumerate(on_gpu), 1, observation.events)
+        if self._has_snapshot and optimizers:
+            samples[WEIGHTS], samples[OPTIMIZER_STATE] = sample_state(optimizers, observation.events)
+        if samples:
+            observation.changes.append(partial(_with_digests, samples))
+
+    def _add_loss(self, observation: _Observation, root: Any) -> None:
         # The inner stages of a pipeline start their backward pass from activations.
         if not (isinstance(root, torch.Tensor) and has_memory(root) and root.is_floating_point()):
-            return _Observation(record)
+            return
         if (loss := local(root.detach())).numel() != 1 or not (loss.is_cpu or loss.is_cuda):
-            return _Observation(record)
+            return
         if (scale := self._loss_scale()) is not None and scale.device == loss.device:
             loss = loss / scale.reshape(())
-        if loss.is_cpu:
-            return _Observation(record, loss)
-        with torch.cuda.device(loss.device):
-            copy, copied = loss.to("cpu", non_blocking=True), torch.cuda.Event(blocking=True)
-            copied.record()
-        return _Observation(record, copy, copied)
+        observation.changes.append(partial(_with_loss, to_host(loss, observation.events), on_gpu=loss.is_cuda))
 
     def _loss_scale(self) -> torch.Tensor | None:
         scalers = (thing for thing in self._state.whole.values() if isinstance(thing, torch.amp.GradScaler))
         return next((loss_scale(scaler) for scaler in scalers if scaler.is_enabled()), None)
 
+    def _optimizers(self) -> list[torch.optim.Optimizer]:
+        return [found for _, found in self._state.state.optimizers()]
+
     def _rates(self) -> tuple[float, ...]:
-        rates = (group.get("lr") for _, found in self._state.state.optimizers() for group in found.param_groups)
+        rates = (group.get("lr") for found in self._optimizers() for group in found.param_groups)
         return tuple(dict.fromkeys(float(rate) for rate in rates if _is_on_host(rate)))[:MOST_RATES]
 
     def _digests(self) -> dict[str, int]:
@@ -132,8 +203,28 @@ class Recorder:
         # Only the hashes of numbers are the same in each process.
         digests[f"{RNG}random"] = hash(states["random"][1])
         digests[f"{RNG}NumPy"] = hash((*states["numpy"][1], states["numpy"][2]))
-        digests[OPTIMIZER] = hash(tuple(_progress_of(found) for _, found in self._state.state.optimizers()))
-        return digests | ({BATCH: epoch.traced_digest} if epoch and epoch.traced_digest else {})
+        digests[OPTIMIZER] = hash(tuple(map(_progress_of, self._optimizers())))
+        # Also if it is 0, so that a fused optimizer that has lost its state has something to compare.
+        digests[STEPS_ON_GPU] = 0
+        if epoch and (traced := epoch.traced_batch).digest:
+            digests[DATA if traced.has_data else BATCH] = traced.digest
+        return digests
+
+
+def _with_loss(loss: torch.Tensor, record: StepRecord, *, on_gpu: bool) -> StepRecord:
+    precision = max(record.precision, torch.finfo(loss.dtype).eps)
+    return replace(record, losses=(*record.losses, loss.item()), precision=precision, on_gpu=on_gpu)
+
+
+def _with_digests(samples: dict[str, Sample], record: StepRecord) -> StepRecord:
+    return replace(record, digests=record.digests | {name: sample.digest() for name, sample in samples.items()})
+
+
+def _with_gradients(name: str, sample: Sample, record: StepRecord) -> StepRecord:
+    # Gradients that are missing or 0 are equal in any run.
+    if not (digest := sample.digest()):
+        return record
+    return replace(record, digests=record.digests | {name: digest}, gradient_norm=record.gradient_norm or sample.norm())
 
 
 def _is_on_host(number: Any) -> bool:
@@ -141,15 +232,16 @@ def _is_on_host(number: Any) -> bool:
     return isinstance(number, int | float) or (type(number) is torch.Tensor and number.is_cpu and number.numel() == 1)
 
 
-def _progress_of(optimizer: Any) -> int:
-    """Returns the step count of an optimizer's first weight, or else whether that has a state.
-
-    With a low learning rate, the losses would not show soon enough that this state is lost.
-    """
+def _first_entry(optimizer: Any) -> dict[str, Any]:
+    """Returns the state of an optimizer's first trained weight."""
     weights = (weight for group in optimizer.param_groups for weight in group["params"] if weight.requires_grad)
     entry = getattr(optimizer, "state", {}).get(next(weights, None), {})
-    if not isinstance(entry, dict):
-        return 0
+    return entry if isinstance(entry, dict) else {}
+
+
+def _progress_of(optimizer: Any) -> int:
+    """Returns the step count of an optimizer's first weight if it is in host memory, or else whether it has a state."""
+    entry = _first_entry(optimizer)
     if "step" in entry:
         return int(entry["step"]) if _is_on_host(entry["step"]) else 0
     return any(isinstance(value, torch.Tensor) for value in entry.values())

@@ -6,8 +6,11 @@ import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
+import torch
+
 from seamark._storage import traces
 from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, StepRecord
+from seamark._torch import gpu
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.host.host_memory import HostMemory
@@ -31,6 +34,7 @@ class StoredTrace:
     Attributes:
         checkpoints: the steps of the latest checkpoints.
         encoded: the trace as of the latest `update`.
+        gpu: as in ``RankTrace``.
     """
 
     def __init__(self, run: str, memory: HostMemory | None, directory: str) -> None:
@@ -41,6 +45,7 @@ class StoredTrace:
         self._written = 0
         """The number of records after the latest checkpoint that the directory has."""
         self.encoded, self._why_not = b"", NOTHING_REPEATED
+        self.gpu = "" if (device := gpu.own()) is None else torch.cuda.get_device_name(device)
 
     def find(self, step: int, *, is_in_directory: bool) -> tuple[RankTrace | None, str]:
         """Returns this rank's trace, and why it may have no step to compare. Must be called on all ranks.
@@ -88,7 +93,8 @@ class StoredTrace:
 
     def update(self, records: Mapping[int, StepRecord]) -> None:
         """Replaces the trace in this host's memory."""
-        trace = RankTrace(self._run, self._ranks, list(records.values()), SUSPECTS.possible, tuple(self.checkpoints))
+        checkpoints = tuple(self.checkpoints)
+        trace = RankTrace(self._run, self._ranks, list(records.values()), SUSPECTS.possible, checkpoints, self.gpu)
         self.encoded = trace.encode()
         # If the memory is full, no snapshot is taken either, and that is reported.
         with contextlib.suppress(OSError):

@@ -21,12 +21,13 @@ from torch.utils.data import IterableDataset
 from seamark._base.job_settings import MAX_REPLAY
 from seamark._state import legacy
 from seamark._state.loaders import replay
-from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
 from seamark._state.loaders.passes import Passes, with_fresh_streams
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import after_same_samples
+from seamark._state.loaders.traced_batches import note_batch
 from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, may_count, unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
@@ -92,7 +93,7 @@ class Batches(Generic[Batch]):
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
         self._step, self._serves_each_step = STEPS.ended, False
-        self._traced = 0, 0
+        self._traced = 0, TracedBatch()
         """The number and the digest of the latest batch that was fetched for a traced step."""
         self._is_plain = False
         """Whether the loader skips to its position, so that only the RNG states of its last batches matter."""
@@ -429,7 +430,10 @@ class Batches(Generic[Batch]):
             is_bare = type(batches) in WITHOUT_DRAWS and not any(self._passes)
             self._fetch_alone = batches.__next__ if is_bare else functools.partial(self._passes.take_next, batches)
         if STEPS.is_traced:
-            self._traced = self._taken, digest_of_batch(batch, reads_gpus=False)
+            self._traced = self._taken, TracedBatch.of(batch)
+            # A DataLoader reports its own batches, and any other iterable of a loop may be derived from the weights.
+            if not isinstance(self, Epoch) and not any(self._passes):
+                note_batch(type(self._loader).__name__, self._taken, batch)
         STEPS.hook_seconds += time.perf_counter() - entered - loading
         return batch
 
@@ -563,9 +567,9 @@ class Epoch(Batches[Batch]):
         return min((found.length() for found in self._passes), default=0)
 
     @property
-    def traced_digest(self) -> int:
+    def traced_batch(self) -> TracedBatch:
         """The digest of the last batch's part in host memory, or 0 if that batch was not fetched for a traced step."""
-        return self._traced[1] if self._traced[0] == self.taken else 0
+        return self._traced[1] if self._traced[0] == self.taken else TracedBatch()
 
     @property
     def has_data_loader(self) -> bool:

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from seamark.protocol.messages.base import Count, Iteration, Part, Short, Text
 
-IDENTICAL, CLOSE, DIFFERS, NOT_CHECKED = OUTCOMES = ("identical", "close", "differs", "not checked")
-"""The outcomes of a check. With "close", only the losses differ, by less than nondeterministic kernels may explain."""
+OUTCOMES = ("identical", "close", "incomplete", "differs", "not checked")
+"""The outcomes of a check.
+
+With "close", only losses or gradients differ, as nondeterministic kernels may explain. With "incomplete", the repeated
+steps show no difference, but an object lacks its saved value.
+"""
+IDENTICAL, CLOSE, INCOMPLETE, DIFFERS, NOT_CHECKED = OUTCOMES
 
 
 class StepLoss(Part, frozen=True):

@@ -100,7 +100,9 @@ def test_a_resume_from_memory_takes_no_snapshot_before_the_failed_step(verdicts,
 
 def test_steps_that_no_resume_compares_are_rarely_recorded(verdicts, tmp_path, monkeypatch):
     steps, begin = [], check.Recorder.begin
-    monkeypatch.setattr(check.Recorder, "begin", lambda own, step: steps.append(step) or begin(own, step))
+    monkeypatch.setattr(
+        check.Recorder, "begin", lambda own, step, **named: steps.append(step) or begin(own, step, **named)
+    )
     monkeypatch.setattr(pacing, "VOTE_EVERY", 0.0)
     monkeypatch.setattr(pacing, "BACK_OFF", 1)
     monkeypatch.setattr(check, "SAMPLE_EVERY", 1e6)

@@ -3,14 +3,16 @@
 import math
 import random
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from seamark._engine.resume_check.comparison import Finding, compare, verdict_of
+from seamark._engine.resume_check.batch_window import BatchWindow
+from seamark._engine.resume_check.comparison import Finding, compare, verdict_of, with_known_loss
 from seamark._storage.traces import MOST_COMPARED, DamagedTrace, RankTrace, StepRecord, worth_keeping
 
 RESUMED = 100
-DIGESTS = {"batch": 1, "optimizer": 2, "RNG state of torch": 3}
+DIGESTS = {"data": 1, "optimizer": 2, "step counts on a GPU": 0, "RNG state of torch": 3}
 
 
 def first_pass(**fields):
@@ -21,6 +23,11 @@ def first_pass(**fields):
 
 def with_errors(first, errors):
     return {step: replace(each, losses=(each.losses[0] + errors.get(step, 0),)) for step, each in first.items()}
+
+
+def with_gradients(records, *, step=RESUMED, optimizer=0, digest=7, norm=1.0):
+    digests = records[step].digests | {f"gradients of optimizer {optimizer}": digest}
+    return records | {step: replace(records[step], digests=digests, gradient_norm=norm)}
 
 
 def verdict(first, again, **fields):
@@ -35,22 +42,94 @@ def test_equal_passes_are_identical():
 
 
 @pytest.mark.parametrize(
-    ("errors", "differs_at"),
+    ("errors", "on_gpu", "differs_at"),
     [
-        ({107: 0.02}, 107),
-        ({101: 1e-6, 102: 1e-5, 115: 1e-3}, -1),
-        # Sampling can turn noise into a jump.
-        ({101: 1e-6, 103: 0.5}, -1),
-        # A lost momentum starts smaller than a jump, but larger than noise.
-        ({101: 0.001, 102: 0.003, 103: 0.01}, 101),
-        ({101: 0.001, 115: 0.5}, -1),
-        ({101: math.nan}, 101),
-        ({101: math.inf}, 101),
+        ({107: 0.02}, True, 107),
+        ({101: 0.001}, False, 101),
+        ({101: 0.001}, True, -1),
+        # The run is no longer deterministic after a tolerated difference.
+        ({101: 1e-6, 103: 0.5}, False, -1),
+        ({101: math.nan}, False, 101),
+        ({101: math.inf}, False, 101),
     ],
 )
-def test_only_the_first_difference_of_the_losses_is_judged(errors, differs_at):
-    found = verdict(first := first_pass(), with_errors(first, errors))
+def test_after_equal_gradients_the_first_other_loss_is_judged(errors, on_gpu, differs_at):
+    first = with_gradients(first_pass(on_gpu=on_gpu))
+    found = verdict(first, with_errors(first, errors))
     assert (found.differs_at, found.outcome) == (differs_at, "close" if differs_at < 0 else "differs")
+
+
+@pytest.mark.parametrize("errors", [{}, {101: 0.5}, {107: 0.5}, {101: math.nan}])
+def test_after_other_gradients_no_loss_proves_a_difference(errors):
+    first = with_gradients(first_pass())
+    assert verdict(first, with_errors(with_gradients(first, digest=8), errors)).outcome == "close"
+
+
+def test_the_noise_of_a_second_optimizer_counts_too():
+    first = with_gradients(with_gradients(first_pass()), step=104, optimizer=1)
+    again = with_gradients(first, step=104, optimizer=1, digest=8)
+    assert verdict(first, with_errors(again, {105: 0.5})).outcome == "close"
+
+
+def test_the_noise_of_another_rank_counts_too():
+    first = with_gradients(first_pass())
+    agains = with_gradients(first, digest=8), with_errors(first, {101: 0.5})
+    findings = {rank: compare(first, again, RESUMED) for rank, again in enumerate(agains)}
+    assert verdict_of(findings, 2, RESUMED, "memory").outcome == "close"
+
+
+@pytest.mark.parametrize(("step", "outcome"), [(101, "close"), (107, "differs")])
+def test_without_gradients_some_equal_losses_show_a_deterministic_run(step, outcome):
+    first = first_pass()
+    assert verdict(first, with_errors(first, {step: 0.5})).outcome == outcome
+
+
+def test_noise_may_have_grown_in_steps_without_a_record():
+    first = {step: each for step, each in first_pass().items() if step not in range(105, 115)}
+    assert verdict(first, with_errors(first, {115: 0.5})).outcome == "close"
+
+
+@pytest.mark.parametrize(("error", "outcome"), [(0.004, "close"), (0.006, "differs")])
+@pytest.mark.parametrize("step", [RESUMED, RESUMED + 1])
+def test_a_loss_before_the_first_update_has_only_the_noise_of_a_forward_pass(step, error, outcome):
+    first = first_pass()
+    first[RESUMED] = replace(first[RESUMED], update_at=None)
+    assert verdict(first, with_errors(first, {step: error})).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("errors", "on_gpu", "differs_at"),
+    [
+        ({100: 0.004, 102: 0.1}, False, 100),
+        ({100: 0.004, 102: 0.1}, True, -1),
+        ({100: 0.004, 102: 0.02, 110: 0.5}, False, -1),
+        ({100: 0.001, 102: 0.1}, False, -1),
+    ],
+)
+def test_on_a_cpu_a_smaller_difference_of_the_first_loss_counts_if_it_is_confirmed(errors, on_gpu, differs_at):
+    first = first_pass(on_gpu=on_gpu)
+    assert verdict(first, with_errors(first, errors)).differs_at == differs_at
+
+
+@pytest.mark.parametrize(("on_gpu", "outcome"), [(False, "differs"), (True, "close")])
+def test_the_only_repeated_loss_has_a_smaller_tolerance_on_a_cpu(on_gpu, outcome):
+    first = {step: each for step, each in first_pass(on_gpu=on_gpu).items() if step <= RESUMED}
+    assert verdict(first, with_errors(first, {RESUMED: 0.004})).outcome == outcome
+
+
+@pytest.mark.parametrize(("norm", "outcome"), [(1.05, "close"), (2.0, "differs"), (math.inf, "close")])
+def test_noise_keeps_the_size_of_the_first_gradients(norm, outcome):
+    first = with_gradients(first_pass())
+    assert verdict(first, with_gradients(first, digest=8, norm=norm)).outcome == outcome
+
+
+@pytest.mark.parametrize("name", ["weights", "optimizer state"])
+@pytest.mark.parametrize(("step", "outcome"), [(RESUMED, "differs"), (RESUMED + 1, "identical")])
+def test_the_state_is_compared_only_before_the_first_update(name, step, outcome):
+    first = first_pass(digests=DIGESTS | {name: 4})
+    found = verdict(first, first | {step: replace(first[step], digests=DIGESTS | {name: 5})})
+    assert found.outcome == outcome
+    assert "The script may" not in found.text
 
 
 def test_noise_is_reported_with_its_size():
@@ -58,10 +137,34 @@ def test_noise_is_reported_with_its_size():
     assert found.text == "checked 16 repeated steps: same batches and RNG state, losses within 0.002 %"
 
 
-@pytest.mark.parametrize(("on_gpu", "outcome"), [(False, "differs"), (True, "close")])
-def test_the_first_loss_on_a_cpu_has_a_smaller_tolerance(on_gpu, outcome):
-    first = first_pass(on_gpu=on_gpu)
-    assert verdict(first, with_errors(first, {RESUMED: 0.004})).outcome == outcome
+def test_the_number_of_a_step_is_not_called_a_batch():
+    first = first_pass(digests={"batch": 1})
+    assert "same learning rates and RNG state" in verdict(first, with_errors(first, {101: 4.2e-5})).text
+
+
+def batches_of(*digests, is_whole=True, first_number=1):
+    window = BatchWindow(RESUMED, is_whole=is_whole)
+    for number, digest in enumerate(digests, first_number):
+        window.add("Images 100 4 0", number, digest)
+    return window.digests
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "differs"),
+    [
+        (batches_of(1, 2, 3, 4, 5), batches_of(1, 2, 3, 4, 5), False),
+        (batches_of(1, 2, 3, 4, 5), batches_of(1, 2, 3, 4, 9), True),
+        (batches_of(1, 2, 3), batches_of(1, 2, 3, 4, 5), False),
+        (batches_of(1, 9, 3), batches_of(1, 2, 3, 4, 5), True),
+        (batches_of(7, first_number=7), batches_of(1), True),
+        (batches_of(1, 2, is_whole=False), batches_of(1, 9), True),
+        (batches_of(8, is_whole=False, first_number=8), batches_of(7, 8, first_number=7), False),
+        ({}, batches_of(1, 2), False),
+    ],
+)
+def test_the_batches_that_both_passes_have_recorded_are_compared(before, now, differs):
+    text = verdict(first_pass(batches=before), first_pass(batches=now)).text
+    assert ("from step 100 on: other batches from the loader of Images. " in text) == differs
 
 
 def test_the_last_bit_of_a_bfloat16_loss_is_no_jump():
@@ -88,8 +191,9 @@ def test_equal_nan_is_no_difference():
     ("change", "text"),
     [
         ({"rates": (0.011,)}, "learning rate 0.011, before 0.01"),
-        ({"digests": DIGESTS | {"batch": 9}}, "another batch"),
+        ({"digests": DIGESTS | {"data": 9}}, "another batch"),
         ({"digests": DIGESTS | {"optimizer": 9}}, "another optimizer state"),
+        ({"digests": DIGESTS | {"step counts on a GPU": 9}}, "another optimizer state"),
         ({"digests": DIGESTS | {"RNG state of torch": 9}}, "another RNG state of torch"),
     ],
 )
@@ -100,7 +204,7 @@ def test_what_noise_cannot_change_is_still_compared_after_noise(change, text):
 
 
 def test_another_batch_with_the_same_loss_differs_only_in_what_the_model_does_not_see():
-    assert verdict(first_pass(), first_pass(digests=DIGESTS | {"batch": 9})).outcome == "identical"
+    assert verdict(first_pass(), first_pass(digests=DIGESTS | {"data": 9})).outcome == "identical"
 
 
 def test_steps_without_a_loss_claim_no_more_than_was_compared():
@@ -110,7 +214,7 @@ def test_steps_without_a_loss_claim_no_more_than_was_compared():
 
 def test_guesses_are_named_unless_the_repeated_steps_agree():
     first, suspects = first_pass(), {"lost": ("sampler.cursor",), "possible": ("cache",)}
-    assert verdict(first, first, **suspects).text.endswith("identical. Not restored: sampler.cursor")
+    assert verdict(first, first, possible=("cache",)).text == "checked 16 repeated steps: identical"
     assert verdict(first, {}, **suspects).text.endswith("Snapshots may not cover: cache")
     close = verdict(first, with_errors(first, {107: 1e-6}), possible=("cache",))
     assert (close.outcome, close.text.endswith(" %. Snapshots may not cover: cache")) == ("close", True)
@@ -118,6 +222,31 @@ def test_guesses_are_named_unless_the_repeated_steps_agree():
         "the resumed run differs from step 107 on: loss 2.412, before 2.1. Not restored: sampler.cursor. "
         "Snapshots may not cover: cache"
     )
+
+
+@pytest.mark.parametrize("errors", [{}, {101: 1e-6}])
+def test_a_resume_without_a_variable_is_neither_identical_nor_close(errors):
+    found = verdict(first := first_pass(), with_errors(first, errors), lost=("best",))
+    assert found.outcome == "incomplete"
+    assert found.text == "checked 16 repeated steps: no difference yet, but the state is incomplete. Not restored: best"
+
+
+@pytest.mark.parametrize("again", [{}, first_pass(on_gpu=True)])
+def test_a_known_loss_differs_and_blames_nothing_else(again):
+    finding = with_known_loss(compare(first_pass(), again, RESUMED), RESUMED)._replace(lost=("the position",))
+    assert verdict_of({0: finding}, 1, RESUMED, "memory").text == (
+        "the resumed run differs from step 100 on: Seamark has lost a part of its state. Not restored: the position"
+    )
+
+
+def test_another_model_of_gpu_is_named_as_the_cause():
+    found = verdict(first := first_pass(), with_errors(first, {RESUMED: 1}), gpus=("A100", "H100"))
+    assert found.text.endswith("The GPU has changed from A100 to H100, and random numbers depend on its model")
+
+
+def test_a_record_of_release_0_6_0_is_read():
+    record = msgspec.convert([100, [0.01], {"batch": 1}, [2.0], 1e-7, False], StepRecord)
+    assert verdict({RESUMED: record}, first_pass()).outcome == "identical"
 
 
 def test_the_rank_that_differs_first_is_named():
