@@ -9,6 +9,7 @@ from typing import Any
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.training_run import Found, TrainingRun
+from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loop_position import LoopPlace, unpacked_position
@@ -122,6 +123,7 @@ class PendingState:
         _, by_rank = self.saved.get("positions") or (0, [[]])
         saved = self.saved.get("own_positions") or by_rank[own_rank() % len(by_rank)]
         if len(saved) < len(loaders):
+            note_lost("the position of a loader of state.data()")
             tell_user(
                 f"the state of step {self._step} has no position for a loader of state.data(), so that loader starts "
                 "from its first batch"

@@ -20,6 +20,7 @@ from torch.utils.data import IterableDataset
 
 from seamark._base.job_settings import MAX_REPLAY
 from seamark._state import legacy
+from seamark._state.known_losses import note_lost
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
@@ -126,6 +127,7 @@ class Batches(Generic[Batch]):
             position = self._with_own_records() if self._resized else position
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
+                note_lost(f"the batches that {self._name} keeps")
                 tell_user(
                     f"{self._name} keeps its batches, as itertools.cycle does, and they were reloaded with a "
                     "different RNG state than before the restart: when they are reused, the result differs from that "
@@ -276,6 +278,7 @@ class Batches(Generic[Batch]):
             skips = may_skip and not self._keeps_batches
             is_same = reaches(wanted.taken, (near, states.get(near)), skips=skips, is_last=True)
         if not is_same:
+            note_lost(f"the position of {name}")
             tell_user(
                 f"{name} gives other batches than before the restart: the result differs from that of an undisturbed "
                 f"run, and samples of this epoch may be repeated or left out. To avoid that, {self._cure(wanted)}"

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
 from seamark._state import legacy
+from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
@@ -283,5 +284,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
         change = "the batch size or the sampler has changed"
     # A custom loop does not know which epoch it is.
     epoch = "the interrupted pass" if call.startswith("the loop") else f"epoch {position.epoch}"
+    if repeated or not (before.in_turns and now.in_turns):
+        note_lost(f"the exact position in {epoch} of {call}")
     tell_user(f"{change}: in {epoch} of {call}, {result}")
     return found

@@ -87,6 +87,7 @@ class Variables:
         """The ids of the baseline's iterators over DataLoaders."""
         self._files: dict[Node, int | None] = {}
         """The baseline's input files, with their first positions."""
+        self._simulators: tuple[str, ...] = ()
         self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """The numeric values at the start of the loop in the original process, keyed by path and part."""
@@ -117,6 +118,7 @@ class Variables:
                 names,
             )
             SUSPECTS.add_possible(names, "the state of this environment is not saved")
+            self._simulators = names
         if left_out := self.baseline.left_out:
             limits = f"only {MOST_OBJECTS} objects are inspected, up to {DEEPEST} references away from a variable"
             SUSPECTS.add_possible((shown(path[:3]) for path in left_out), f"changes may be missed: {limits}. {CURE}")
@@ -284,6 +286,8 @@ class Variables:
         if (saved := self._to_restore(state)) is None:
             load_objects()
             return
+        for name in self._simulators:
+            note_lost(name)
         SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
         # The run may fail again before its next snapshot, because a misspelled name has left nothing out.
         leave_out.left_out().used.update(saved.get("left_out", ()))
