@@ -38,6 +38,9 @@ def install(files: RunFiles) -> Callable[[], None]:
     AfterImport(
         "seamark._engine.training_run", AfterImport("torch", lambda: probes[0].watch_tracked()).install
     ).install()
+    AfterImport(
+        "seamark._engine.resume_check.check", AfterImport("torch", lambda: probes[0].watch_checks()).install
+    ).install()
     AfterImport("deepspeed", AfterImport("torch", lambda: probes[0].watch_deepspeed()).install).install()
     return lambda: probes[0].script_has_ended() if probes else None
 

@@ -35,6 +35,8 @@ from seamark.verifying.records import Kill, Moment, ProbePlan, RunFiles, Step, S
 
 MEETING = 5.0
 """Seconds that a rank waits for the others. The stages of a pipeline can't all be at the same point."""
+REPEATED = 3
+"""The finished steps that each kill repeats, with ``ProbePlan.repeats_steps``."""
 
 
 class Probe:
@@ -49,6 +51,9 @@ class Probe:
         self._call: Call | None = None
         self._tracked: Callable[[], Any] = lambda: None
         """Returns the current ``TrainingState``, or None if Seamark does not track the script's objects."""
+        self._checker: Callable[[], Any] = lambda: None
+        """Returns the current ``ResumeChecker``, or None if Seamark does not check the script's resumes."""
+        self._kills_before_check = 0
         self._attempt: object = ()
         """Identifies the current attempt. It changes with each call of a wrapped function."""
         self._step = 0
@@ -84,6 +89,17 @@ class Probe:
         self._adjust_arguments(TrainingRun, "restore")
         before_call(OpenTraining, "__init__", self._before_opening)
         after_call(TrackedState, "begin_loop", self._follow)
+
+    def watch_checks(self) -> None:
+        """Also records the verdict on each resume. Call it once the check is imported."""
+        from seamark._engine.resume_check import check
+
+        after_call(check.ResumeChecker, "__init__", self._follow_check)
+        before_call(check, "report_verdict", lambda verdict: self._files.add_verdict(self._kills_before_check, verdict))
+
+    def _follow_check(self, checker: object) -> None:
+        self._checker, self._kills_before_check = weakref.ref(checker), len(self._files.kills())
+        self._files.put("is-checked", True)
 
     def watch_deepspeed(self) -> None:
         """Counts each update of a DeepSpeed engine as one step. Call it when DeepSpeed is imported."""
@@ -140,6 +156,8 @@ class Probe:
             return
         if not self._open:
             if self._is_located and self._step >= self._plan.steps:
+                if checker := self._checker():
+                    checker.wait_for_vote()
                 self._meet("end", MEETING)
                 self._finish("limit")
                 threading.Event().wait()
@@ -166,6 +184,9 @@ class Probe:
             self._stop(Stop("again"))
         self._step += 1
         self._files.put("progress", self._step)
+        is_near_kill = self._next_kill is not None and self._step + REPEATED > self._next_kill.step
+        if self._plan.repeats_steps and is_near_kill and (checker := self._checker()):
+            checker.hold_snapshot()
 
     def _reach(self, moment: Moment) -> None:
         """Kills this rank if a planned kill is due. In a step without a backward pass, the kill is at the update."""

@@ -10,6 +10,8 @@ from typing import Literal, TypeVar
 import msgspec
 from msgspec import Struct
 
+from seamark.protocol.messages import DIFFERS, ResumeVerdict
+
 T = TypeVar("T")
 
 Kind = Literal["parameter", "setting", "optimizer state", "tracked object", "buffer", "other model", "file"]
@@ -70,8 +72,9 @@ class ProbePlan(Struct):
         work, cwd: the directory with the script's own files, and its working directory in that.
         writable: the other directories in which the script may write.
         inputs: paths that the user has declared as inputs.
-        reference: the directory of the first run without kills; empty in a run without kills.
+        reference: the directory of the run in which a resumed rank looks for its step; empty without kills.
         is_command: the script is a command, and each of its processes in which an optimizer steps is a rank.
+        repeats_steps: whether each kill goes back some steps, for the check of its resume.
     """
 
     steps: int
@@ -83,6 +86,7 @@ class ProbePlan(Struct):
     kills: list[Kill] = []
     reference: str = ""
     is_command: bool = False
+    repeats_steps: bool = False
 
 
 class Stop(Struct):
@@ -101,12 +105,19 @@ class Stop(Struct):
 
 
 class Trace(Struct):
-    """A whole run: the steps of each rank in the order of time, the kills that have happened, and its end."""
+    """A whole run: the steps of each rank in the order of time, the kills that have happened, and its end.
+
+    Attributes:
+        is_checked: whether Seamark checks the script's resumes, as it does under ``--auto-resume`` and ``track``.
+        verdicts: the results of these checks, by the number of kills before the resume.
+    """
 
     ranks: dict[int, list[Step]]
     kills: list[Kill] = []
     stop: Stop | None = None
     world_size: int = 1
+    is_checked: bool = False
+    verdicts: dict[int, ResumeVerdict] = {}
 
 
 class RunFiles:
@@ -151,7 +162,20 @@ class RunFiles:
         planned = self.plan().kills
         return [kill for kill in planned if all(self.get(f"killed-{kill.step}-{rank}", bool) for rank in kill.ranks)]
 
+    def add_verdict(self, kills: int, verdict: ResumeVerdict) -> None:
+        """Stores the verdict on the resume after ``kills`` kills. Several ranks or loops may each have one."""
+        self.put(f"{'difference' if verdict.outcome == DIFFERS else 'verdict'}-{kills}", verdict)
+
+    def verdicts(self) -> dict[int, ResumeVerdict]:
+        """Returns the verdict after each kill that has one. A difference counts before any other outcome."""
+        found = {}
+        for kills in range(1, len(self.plan().kills) + 1):
+            if verdict := self.get(f"difference-{kills}", ResumeVerdict) or self.get(f"verdict-{kills}", ResumeVerdict):
+                found[kills] = verdict
+        return found
+
     def trace(self) -> Trace:
         ranks = sorted(int(path.name.removeprefix("steps-")) for path in self.directory.glob("steps-*"))
         steps = {rank: self.steps(rank) for rank in ranks}
-        return Trace(steps, self.kills(), self.get("stop", Stop), self.get("world-size", int) or 1)
+        world_size, is_checked = self.get("world-size", int) or 1, bool(self.get("is-checked", bool))
+        return Trace(steps, self.kills(), self.get("stop", Stop), world_size, is_checked, self.verdicts())

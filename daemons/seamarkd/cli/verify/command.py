@@ -21,7 +21,7 @@ from seamarkd.cli.options import UserPath
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks
 from seamarkd.cli.run.torchrun_options import given_options
-from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines
+from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines, with_checks
 from seamarkd.cli.verify.runs import FoundOutputs, Runs
 from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.common.counts import counted
@@ -203,12 +203,17 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
     kills = plan_kills(steps, reference.world_size)
     killed = runs.run("killed", "run with kills", kills, "undisturbed")
     failure = runs.failure
-    verdict = judge(reference, killed, kills, failure, Tolerance())
+    tolerance = Tolerance()
+    verdict = judge(reference, killed, kills, failure, tolerance)
     if verdict.may_be_chance:
         second = runs.run("undisturbed-again", "something differs; second run without kills")
         if runs.failure:
             return _without_result(runs, scratch)
-        verdict = judge(reference, killed, kills, failure, tolerance_of(reference, second))
+        tolerance = tolerance_of(reference, second)
+        verdict = judge(reference, killed, kills, failure, tolerance)
+    if tolerance.of_tensors and reference.is_checked:
+        checked = runs.run("checked", "the script is not deterministic; run that checks each resume", kills, "checked")
+        verdict = with_checks(verdict, checked, runs.failure)
     _print(*runs.notes, *kill_lines(killed, verdict), *verdict.lines)
     return SUCCEEDED if verdict.is_equal else FAILED
 

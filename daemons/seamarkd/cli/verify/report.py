@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._base.shortening import listed, shortened
+from seamark.protocol.messages import DIFFERS, INCOMPLETE
 from seamark.verifying.comparison import Pair, Tolerance, differences, lengths, pairs, resumed_at, typical_step
 from seamark.verifying.records import Kill, Trace, ValueDigest
 from seamarkd.common.counts import counted
@@ -69,14 +70,37 @@ def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
     """Returns one output line per kill, up to the kill after which the runs diverged."""
     lines = []
     for number, kill in enumerate(run.kills[: verdict.kills], 1):
-        who = "all ranks" if len(kill.ranks) == run.world_size > 1 else f"rank {kill.ranks[0]}"
         step = resumed_at(run, number)
         repeated = max(0, kill.step - (step or 0))
         then = (
             f"resumed at step {step}, {counted(repeated, 'step')} repeated" if step is not None else "no further step"
         )
-        lines.append(f"{who} killed in step {kill.step}: {then}")
+        lines.append(f"{_killed(kill, run)}: {then}")
     return lines
+
+
+def _killed(kill: Kill, run: Trace) -> str:
+    who = "all ranks" if len(kill.ranks) == run.world_size > 1 else f"rank {kill.ranks[0]}"
+    return f"{who} killed in step {kill.step}"
+
+
+def with_checks(verdict: Verdict, run: Trace, failure: list[str]) -> Verdict:
+    """Adds the verdicts on the resumes of ``run`` to the result of a script that is not deterministic.
+
+    They compare each resume with the same run's first pass, which noise does not prevent.
+    """
+    lines = ["Each resume, compared with the first pass over its steps:"]
+    for number, kill in enumerate(run.kills, 1):
+        found = run.verdicts.get(number)
+        lines.append(f"  {_killed(kill, run)}: {found.text if found else 'not checked'}")
+    if failure:
+        return Verdict([*lines, "FAILED in the run that checks each resume:", *failure], kills=0)
+    outcomes = [found.outcome for found in run.verdicts.values()]
+    if count := outcomes.count(DIFFERS):
+        return Verdict([*lines, f"DIFFERENT after {count} of {counted(len(run.kills), 'kill')}."], kills=0)
+    if INCOMPLETE in outcomes and verdict.is_equal:
+        return Verdict([*lines, "NOT SHOWN: noise may hide the effect of what is not restored."], kills=0)
+    return verdict._replace(lines=[*lines, *verdict.lines], kills=0)
 
 
 def _differences(differing: Sequence[Pair], reference: Trace) -> list[str]:

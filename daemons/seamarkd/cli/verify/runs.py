@@ -98,6 +98,8 @@ class Runs:
     def run(self, name: str, title: str, kills: Sequence[Kill] = (), reference: str = "") -> Trace:
         """Runs the script once and returns its trace. ``reference`` names an earlier run to compare with.
 
+        A run that is its own reference repeats steps after each kill, because it can find only those again.
+
         Raises:
             FoundOutputs: the script writes where the user has files.
             CommandError: the script writes to or resumes from a path outside the scratch directory.
@@ -107,7 +109,8 @@ class Runs:
         for directory in (files.directory, self._home / "tmp"):
             directory.mkdir()
         self._scratch.build()
-        files.put("plan", replace(self._plan, kills=list(kills), reference=str(self._home / reference)))
+        plan = replace(self._plan, kills=list(kills), reference=str(self._home / reference))
+        files.put("plan", replace(plan, repeats_steps=reference == name))
         command = [sys.executable, "-P", "-m", "seamarkd.cli", "run", *self._options, "--standalone", "--name", name]
         command += ["--log-dir", str(files.directory / "logs"), "--shutdown-timeout", "0", "--quiet"]
         command += ["--max-restarts", "10" if kills else "0"]

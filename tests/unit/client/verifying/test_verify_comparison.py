@@ -7,6 +7,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
+from seamark.protocol.messages import ResumeVerdict
 from seamark.verifying.comparison import (
     Pair,
     Tolerance,
@@ -19,7 +20,7 @@ from seamark.verifying.comparison import (
     typical_step,
 )
 from seamark.verifying.records import Kind, Step, Stop, Trace, ValueDigest
-from seamarkd.cli.verify.report import Verdict, judge, kill_lines
+from seamarkd.cli.verify.report import Verdict, judge, kill_lines, with_checks
 
 STEPS = 20
 KILLS = plan_kills(STEPS, 2)
@@ -208,3 +209,24 @@ def test_a_value_that_only_one_run_has_is_within_no_tolerance() -> None:
 def test_steps_beyond_the_end_of_the_reference_are_not_compared() -> None:
     short = Trace({0: [step(0), step(1)]}, [], Stop("end"))
     assert {pair.step.number for pair in pairs(short, calm())} == {0, 1}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "failure", "result"),
+    [
+        ("close", [], "EQUAL"),
+        ("incomplete", [], "NOT SHOWN"),
+        ("differs", [], "DIFFERENT after 1 of 3 kills."),
+        ("close", ["why"], "FAILED in the run that checks"),
+    ],
+)
+def test_a_noisy_script_gets_the_verdict_of_each_resume(outcome: str, failure: list[str], result: str) -> None:
+    verdicts = {1: ResumeVerdict(8, "close", "first"), 3: ResumeVerdict(13, outcome, "third")}
+    found = with_checks(verdict(killed()), replace(killed(), verdicts=verdicts), failure)
+    assert found.lines[1:4] == [
+        "  rank 0 killed in step 11: first",
+        "  rank 1 killed in step 13: not checked",
+        "  all ranks killed in step 16: third",
+    ]
+    assert found.lines[4].startswith(result)
+    assert found.is_equal == (result == "EQUAL")
