@@ -65,6 +65,9 @@ class VariableComparison:
         # What a snapshot leaves out is named elsewhere, and an iterator compares its batches.
         if words & {"left", "iterator"} or words in ({"old"}, {"alias"}):
             return True
+        # A function is restored as the very object that its module has, which an earlier loop may have defined.
+        if words == {"object", "old"} and saved[0] == "object" and "__closure__" in saved[2].get(SLOTS, [()])[0]:
+            return True
         if words in ({"tensor"}, {"array"}, {"order"}):
             return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
         if words in ({"no_grad"}, {"subclass"}):
