@@ -93,8 +93,9 @@ class Probe:
     def watch_checks(self) -> None:
         """Also records the verdict on each resume. Call it once the check is imported."""
         from seamark._engine.resume_check import check
+        from seamark._engine.resume_check.check import ResumeChecker
 
-        after_call(check.ResumeChecker, "__init__", self._follow_check)
+        after_call(ResumeChecker, "__init__", self._follow_check)
         before_call(check, "report_verdict", lambda verdict: self._files.add_verdict(self._kills_before_check, verdict))
 
     def _follow_check(self, checker: object) -> None:
