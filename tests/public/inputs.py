@@ -86,3 +86,10 @@ def molecules(data: Path) -> None:
         for atom, row in zip("OHH", np.eye(3, 6) + chance.normal(0, 0.1, (3, 6)), strict=True):
             lines.append(" ".join([atom, *map(str, row)]))
     write(data / "water.xyz", "\n".join(lines) + "\n")
+
+
+def chains(data: Path) -> None:
+    """Chains of carbon, nitrogen and oxygen atoms as SMILES, each with a random property."""
+    chance = np.random.default_rng(0)
+    rows = [f"{''.join(chance.choice(list('CCNO'), 8))},{chance.normal():.4f}" for _ in range(200)]
+    write(data / "chains.csv", "\n".join(["smiles,property", *rows]) + "\n")

@@ -20,6 +20,10 @@ class Training(NamedTuple):
     """Whether the kill repeats at least a quarter of the steps, and the job after SIGTERM finds an empty machine."""
     named: tuple[str, str] | None = None
     """A part of the paths that are known to differ, and the warning that the terminal must have for them."""
+    kill: float = 0.43
+    """The share of the backward passes that come before the kill, unless the job moves."""
+    sigterm: float = 0.87
+    """The same for SIGTERM. Repeated passes count too."""
 
 
 YOLO = "yolo train model=yolo11n.yaml data=data/boxes.yaml epochs=4 close_mosaic=2 imgsz=64 batch=4 nbs=8 device=cpu"
@@ -60,6 +64,11 @@ MACE = (
     "--correlation 2 --batch_size 4 --max_num_epochs 6 --ema --swa --start_swa 4 --device cpu --distributed "
     "--launcher torchrun"
 )
+CHEMPROP = (
+    "chemprop train --data-path data/chains.csv --output-dir out --accelerator cpu --devices 2 --epochs 3 "
+    "--warmup-epochs 1 --batch-size 4 --message-hidden-dim 16 --ffn-hidden-dim 16 --dropout 0.1 --pytorch-seed 0"
+)
+IN_SECOND_OF_THREE_EPOCHS = {"kill": 0.45, "sigterm": 0.6}
 
 
 def on_two_ranks(requirements, words, *more, **options) -> Training:
@@ -77,6 +86,7 @@ TRAININGS = {
     "neuralforecast": on_two_ranks("neuralforecast==3.3.0", PROGRAMS / "with_forecast.py", curves="lightning_logs"),
     "mace": on_two_ranks("mace-torch==0.3.17 torch==2.13.0", MACE, inputs.molecules),
     "monai": on_two_ranks("monai==1.6.2 pytorch-ignite torch==2.13.0", PROGRAMS / "with_monai.py", curves="out"),
+    "chemprop": Training("chemprop==2.3.1", CHEMPROP, inputs.chains, "out", **IN_SECOND_OF_THREE_EPOCHS),
     "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.images),
     "open_clip": Training(OF_CLIP, f"python {CLIP}", inputs.images),
     "open_clip-2": Training(OF_CLIP, f"{TWO_RANKS} {CLIP}", inputs.images),

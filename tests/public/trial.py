@@ -88,7 +88,7 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         disturbed.rename(plain)
     passes = (plain / "passes").stat().st_size
     words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
-    shares = {"PUBLIC_KILL": 0.43, "PUBLIC_SIGTERM": 0.87}
+    shares = {"PUBLIC_KILL": training.kill, "PUBLIC_SIGTERM": training.sigterm}
     if training.moves:
         words = f"--checkpoint-dir {disturbed}/checkpoints --copy-outputs {words}"
         # Repeated passes count too.
