@@ -159,11 +159,10 @@ EXIT_TIMEOUT = _declare(
     "SEAMARK_EXIT_TIMEOUT", BOUNDED, 20.0,
     "The time that an exiting worker may stall in destructors. `none` is a day.",
     "reference/workers.md#the-end-of-a-worker")
-# The fork server gives up a stop after 10 s.
 LOGGER_TIMEOUT = _declare(
-    "SEAMARK_LOGGER_TIMEOUT", Duration(unlimited=8.0, word="", allows_zero=True, longest=8.0), 5.0,
-    "The time that a snapshot waits for loggers to flush, and a restart for their processes to finish. `none` is the "
-    "maximum, 8 s. With 0, loggers are not flushed, and their processes end like any other.",
+    "SEAMARK_LOGGER_TIMEOUT", Duration(unlimited=DAY, word="", allows_zero=True), 5.0,
+    "The time that a snapshot waits for loggers to flush. A restart waits as long for their processes to finish, but "
+    "at most 8 s. `none` is a day. With 0, loggers are not flushed, and their processes end like any other.",
     "frameworks.md#loggers")
 BAD_STEPS = _declare(
     "SEAMARK_BAD_STEPS", Choice(("stop", "skip", "off")), "stop",

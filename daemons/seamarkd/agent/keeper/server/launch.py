@@ -27,6 +27,9 @@ from .writer import Writer
 # As in seamark._base.environment.
 ADDRESS, JOB, MEMBER = "SEAMARK_ADDRESS", "SEAMARK_JOB", "SEAMARK_MEMBER"
 
+LONGEST_LOGGER_WAIT = 8.0
+"""The limit of the wait for the processes of loggers, because the fork server gives up a stop after 10 s."""
+
 
 class Launcher:
     """Starts the processes that the agent requests.
@@ -165,7 +168,7 @@ class Launcher:
             )
             undo.pop_all()
         if record.kind == "worker":
-            self.logger_timeout = job_settings.LOGGER_TIMEOUT.read_or_default(env)
+            self.logger_timeout = min(job_settings.LOGGER_TIMEOUT.read_or_default(env), LONGEST_LOGGER_WAIT)
         return record
 
     @staticmethod
