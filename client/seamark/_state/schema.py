@@ -183,6 +183,8 @@ class Metadata(TypedDict, total=False):
     """The latest step that this rank has recorded for the check of a resume, and its loss."""
     step_size: tuple[int, ...]
     """The fields of this rank's latest ``StepSize``, by which a later job notices another global batch size."""
+    resting_loaders: dict[str, Any]
+    """The state of the loaders that a trainer holds besides that of its training (``loaders/resting.py``)."""
     has_drill: bool
     """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 

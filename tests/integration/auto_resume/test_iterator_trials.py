@@ -25,6 +25,9 @@ WAYS = {
     "numbered": LOADERS,
     "kept_generators": LOADERS,
     "generator_of_each_pass": LOADERS,
+    "kept_in_a_dict": ["plain"],
+    "ahead_across_passes": ["plain", "workers"],
+    "rows_and_bytes": ["text"],
     "made_once": ["stateful"],
     "random_stream": ["plain"],
     "lines_in_turn": FILES,
@@ -71,6 +74,14 @@ def test_a_shard_that_is_gone_is_named(trial, tmp_path: Path, program: Path, way
     trial(out, program, way, kind)
     assert "corpus-1, which is missing or shorter now" in read(out)
     assert "identical" not in read(out)
+
+
+def test_an_uncounted_generator_is_named_before_and_after_a_kill(trial, tmp_path: Path, program: Path) -> None:
+    out = tmp_path / "out"
+    assert trial(out, program, "uncounted", "plain", kill_at=27) == KILLED
+    assert "a snapshot does not have the position of held_out['a']" in read(out)
+    assert trial(out, program, "uncounted", "plain") == 0
+    assert "Not restored: held_out['a']" in read(out)
 
 
 STREAMS = """\

@@ -16,7 +16,7 @@ from support.trials import ABORTED, KILLED, SCRIPT, SCRIPTS, leave_on_disk, note
 SHAPES = [
     "epochs", "persistent_workers", "curriculum", "teacher", "by_hand", "two_loops_in_an_epoch", "folds",
     "new_optimizer_in_each_epoch", "shuffled_list", "own_checkpoint", "wrapped_optimizer", "late_first_update",
-    "logging_generator", "compiled", "kept_state_dicts",
+    "logging_generator", "compiled", "kept_state_dicts", "slices_of_a_generator",
 ]  # fmt: skip
 
 
@@ -46,7 +46,6 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
 @pytest.mark.parametrize(
     ("shape", "kill_at", "before", "after"),
     [
-        ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
         ("batches_from_a_queue", 12, "", "Snapshots may not cover: batches"),
         ("hidden_counter", 12, "", "warning: the resumed run differs from step 5 on: loss"),
     ],

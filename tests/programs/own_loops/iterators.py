@@ -3,8 +3,10 @@
 Arguments: a way to take batches, and a kind of loader. Each batch goes into the result, also those of evaluations.
 """
 
+import csv
 import gzip
 import itertools
+import mmap
 import random
 import sys
 import zlib
@@ -191,6 +193,37 @@ def kept_generators():
             note(batch)
 
 
+def kept_in_a_dict():
+    held_out = {name: again_and_again(new_loader()) for name in "ab"}
+    for _ in range(3):
+        for batch in new_loader():
+            train(batch)
+        note(torch.cat([batch for _, batch in zip(range(4), held_out["a"], strict=False)]))
+        for batch, _ in zip(held_out["b"], range(3), strict=False):
+            last = batch
+        note(last)
+
+
+def one_ahead(batches):
+    coming = next(batches)
+    for batch in batches:
+        yield coming
+        coming = batch
+
+
+def ahead_across_passes():
+    batches = one_ahead(again_and_again(new_loader()))
+    for _ in range(40):
+        train(next(batches))
+
+
+def uncounted():
+    held_out = {"a": again_and_again(new_loader())}
+    for batch in torch.randn(27, 4, 4):
+        train(batch)
+        note(*map(next, held_out.values()))
+
+
 def shifted(batches, shift):
     for batch in batches:
         yield batch + shift
@@ -267,6 +300,14 @@ def lines_in_a_generator():
         for _ in range(9):
             train(next(batches))
     corpus.close()
+
+
+def rows_and_bytes():
+    rows = csv.reader(open_corpus(0), delimiter=" ")
+    with open_corpus(1) as file:
+        data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    for _ in range(27):
+        train(batch_of([*(" ".join(row) for row in itertools.islice(rows, 2)), data.readline()]))
 
 
 def memmaps():

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
@@ -87,6 +88,15 @@ class AttributeState:
     def holders(self) -> list[Any]:
         """All objects whose attributes are tracked, including nested objects."""
         return [holder.thing for holder in self._holders.values()]
+
+    def loaders(self) -> dict[str, Any]:
+        """Returns the attributes that are DataLoaders, by path. `state_dict` has nothing of their contents."""
+        return {
+            f"{owner}.{name}": value
+            for owner, holder in self._holders.items()
+            for name, value in vars(holder.thing).items()
+            if issubclass(type(value), DataLoader)
+        }
 
     def hand_over(self, is_taken: Callable[[Any], bool]) -> dict[str, Any]:
         """Returns the opaque attributes that ``is_taken`` accepts, by path. The caller must save their contents."""

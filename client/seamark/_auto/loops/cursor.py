@@ -17,6 +17,7 @@ from seamark._auto.adapters.attaching import Unsupported, refuse
 from seamark._auto.adapters.trainings import RecordedTraining, name_protected, packed_files
 from seamark._auto.loops import time_stamps
 from seamark._auto.loops.iterators import ScriptIterators
+from seamark._auto.loops.lent import started_generators_in
 from seamark._auto.loops.level import Level
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
@@ -29,15 +30,11 @@ from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
+from seamark._state.variables.variables import UNCOUNTED
 from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import timed
 from seamark._worker.calls.running_calls import why_no_rank
 from seamark._worker.errors.hook_errors import contained
-
-ITERATOR_CURE = (
-    "an iterator's position is saved only from the script's first next(it) on, or if the iterator is created in a "
-    "loop's header"
-)
 
 
 class Cursor:
@@ -68,6 +65,8 @@ class Cursor:
         if self.by_hand and self.state.state.is_sharded:
             raise Unsupported("it updates a sharded model without a torch.optim.Optimizer")
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
+        if self.state.variables:
+            self.state.variables.in_loops = functools.partial(_ids_in_loops, levels)
         self._is_of_earlier_run = False
         time_stamps.record(script, self.start.baseline, outermost.key)
 
@@ -147,9 +146,8 @@ class Cursor:
         if not self.state.variables:
             return NEVER
         if (done := step - first_step) > 1 and done.bit_count() == 1:
-            own = [id(vars(each.source).get("value")) for each in self._levels]
             with contained():
-                self.state.variables.name_iterators(own, ITERATOR_CURE, but_unused=True)
+                self.state.variables.name_iterators(_ids_in_loops(self._levels), UNCOUNTED)
         return first_step + (1 << done.bit_length())
 
     # --- seeking a position --------------------------------------------------------------------------------
@@ -183,6 +181,13 @@ class Cursor:
             pending.go_back_to(from_bytes(moment))
         elif variables:
             pending.go_back_to_variables(variables)
+
+
+def _ids_in_loops(levels: Sequence[Level]) -> list[int]:
+    """Returns the ids of the iterables in the headers of the running loops, and of the generators inside of these."""
+    values = [vars(level.source).get("value") for level in levels]
+    inner = (each for value in values if isinstance(value, Iterator) for each in started_generators_in(value))
+    return list(map(id, (*values, *inner)))
 
 
 def missed_inner_loop(script: ScriptRun, level: Level) -> RestartAbort:

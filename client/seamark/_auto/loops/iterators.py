@@ -13,6 +13,7 @@ import inspect
 import sys
 import weakref
 from collections.abc import Callable, Iterator
+from types import GeneratorType
 from typing import Any
 
 from seamark._auto.loops.container_iterators import ITERATORS, is_container, source_and_position
@@ -45,6 +46,8 @@ class ScriptIterators:
         self._followed: dict[int, FollowedIterator] = {}
         self._of_containers: set[int] = set()
         """The ids of the iterators that ``iter`` has made of built-in containers. Some may have been freed since."""
+        self._inside_others: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The generators from which another iterable has taken an item with ``next()``."""
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
@@ -56,6 +59,8 @@ class ScriptIterators:
         if taking_passes() is not None:
             if followed and function is builtins.next and followed.items.taken:
                 followed.is_miscounted = True
+            elif type(first) is GeneratorType:
+                self._inside_others.add(first)
             return function(*arguments)
         if type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
@@ -201,6 +206,12 @@ class ScriptIterators:
             return followed.source
         # Any other loader may have a dataset that is too large to save.
         return found.loader if _has_old_dataset(found.loader, is_old) else None
+
+    def covered(self) -> list[int]:
+        """Returns the ids of the generators inside of other iterators. See ``Iterators``."""
+        outer = (followed.value for followed in list(self._followed.values()))
+        inner = (each for iterator in outer for each in started_generators_in(iterator))
+        return list(map(id, (*self._inside_others, *inner)))
 
     def is_made_again(self, iterator: Any) -> bool:
         """Whether `go_to` makes another iterator from the source of this one. See ``Iterators``."""

@@ -101,7 +101,8 @@ def call(function: Callable[..., Any], *arguments: Any) -> Any:
 
 def lend(iterable: Any, site: str) -> Any:
     """Returns ``iterable``, or an iterator that counts its items. ``site`` names the loop whose header has it."""
-    if type(iterable) not in _LENT or _tracker is None or not _tracker.levels or not _is_script():
+    is_lent = type(iterable) in _LENT or type(iterable).__module__ in ("csv", "_csv")
+    if not is_lent or _tracker is None or not _tracker.levels or not _is_script():
         return iterable
     return _tracker.lend(iterable, site)
 

@@ -143,10 +143,22 @@ class _Rewriter(ast.NodeTransformer):
         site = self._site(node, f"for {ast.unparse(node.target)}") if is_movable else None
         if site:
             node.iter = _lent(node.iter, site.name)
+        elif is_movable and (_has(node.body, ast.Break) or _has_zip(node.iter)):
+            self._lend_without_site(node)
         self.generic_visit(node)
         if site:
             node.iter = _through_hook(site, node.iter, self._class_name)
         return node
+
+    def visit_comprehension(self, node: ast.comprehension) -> ast.AST:
+        if _has_zip(node.iter):
+            self._lend_without_site(node)
+        return self.generic_visit(node)
+
+    def _lend_without_site(self, loop: ast.For | ast.comprehension) -> None:
+        """Counts the items of a loop that can't train, because it may take only some of those of an iterator."""
+        loop.iter = _lent(loop.iter, "")
+        self.has_changed |= HOOKS in _names([loop.iter])
 
     def visit_While(self, node: ast.While) -> ast.AST:
         site = None if _has(node.orelse, ast.Break, ast.Continue) else self._site(node, "while")
@@ -207,6 +219,10 @@ def _lent(iterable: ast.expr, site: str) -> ast.expr:
     lent = ast.Call(_hook("lend"), [copy.deepcopy(iterable), ast.Constant(site)], [])
     choice: ast.expr = _at(ast.IfExp(ast.Call(_hook("is_compiling"), [], []), iterable, lent), iterable)
     return choice
+
+
+def _has_zip(iterable: ast.expr) -> bool:
+    return any(isinstance(node, ast.Call) and _name_of(node.func) == "zip" for node in ast.walk(iterable))
 
 
 def _name_of(function: ast.expr) -> str:

@@ -63,6 +63,7 @@ from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._state.changes import Setup
+from seamark._state.loaders import resting
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries
@@ -151,6 +152,7 @@ class TrainerAdapter:
         self.passed_batches = 0
         self._position, self._at_end = LoopPosition(), dict[str, Any]()
         self._state: TrackedState | None = None
+        self._training_loader: object = None
 
     @property
     def directory(self) -> str:
@@ -171,7 +173,7 @@ class TrainerAdapter:
         self.lifecycle.close(is_exiting=isinstance(error, SystemExit))
         if self._state:
             self.run.close()
-        self._state = self._position.epoch = self._trainer = None
+        self._state = self._position.epoch = self._trainer = self._training_loader = None
         if self._script:
             self._script.end_training()
 
@@ -210,6 +212,7 @@ class TrainerAdapter:
         self._restore_first_names()
         with refused_together():
             self._beside, self._frozen = beside, FrozenWeights(frozen, _names_of_weights(objects))
+            self._training_loader = loader
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
             state.setup = Setup({**objects, **self._attributes.objects})
@@ -289,7 +292,9 @@ class TrainerAdapter:
         with ``is_last=False`` and a final call.
         """
         if self.lifecycle.pending and is_last:
+            loaders = self.lifecycle.pending.saved.get("resting_loaders", {})
             self.lifecycle.position_reached()
+            resting.put_back_states(self._other_loaders(), loaders)
             self.lifecycle.names_restored(self._attributes.restored_names)
             self._attributes.name_losses()
         elif self.lifecycle.pending:
@@ -356,7 +361,13 @@ class TrainerAdapter:
         own = entries(loop=(self.has_ended, self._beside() | self._at_end), frozen_weights=self._frozen.packed())
         if sketches := self._frozen.sketches():
             own |= entries(frozen_sketches=sketches)
+        if loaders := self._other_loaders():
+            own |= entries(resting_loaders=resting.states_of(loaders))
         return own | self._position.packed_epoch() | (packed_files(self._script) if self._script else {})
+
+    def _other_loaders(self) -> dict[str, Any]:
+        """Returns the DataLoaders that the trainer and its callbacks hold, such as one for evaluations, by path."""
+        return {path: each for path, each in self._attributes.loaders().items() if each is not self._training_loader}
 
     def _note_end(self, *, has_ended: bool) -> None:
         if self.directory:

@@ -4,5 +4,5 @@
 underlying an iterable, with their ``workers``, ``counters`` and ``orders``. ``process_loaders`` covers the loaders
 that are not part of a position. ``wrappers`` finds the iterator inside of a progress bar.
 ``samples`` converts a position to another batch size, which ``resizing`` makes known.
-``traced_batches`` passes batches to the check of a resume.
+``resting`` saves a trainer's loaders between their passes. ``traced_batches`` passes batches to the check of a resume.
 """

@@ -110,6 +110,7 @@ class Pass:
         handed: the number of batches that the iterator has returned.
         handed_before: the number of these from before the present owner has taken the pass on.
         first_real: the first batch that must really be loaded when fast-forwarding to the current position.
+        inherited_ahead: how far the owner has loaded ahead in earlier passes. It goes on doing so across their ends.
         busy_seconds: the average time per worker spent loading batches. Without workers, only a stream is timed.
     """
 
@@ -144,7 +145,7 @@ class Pass:
         """For each batch from `first_real` on, its worker and that worker's RNG states after loading it."""
         self._orders: dict[int, int] = {}
         """For each batch from `first_real` on, a digest of its sample indices."""
-        self._ahead = self._first_take = 0
+        self._ahead = self._first_take = self.inherited_ahead = 0
         self._offset = 0
         """The number of the iterator's first batch."""
         self._saved: Mapping[str, Any] | None = None
@@ -288,7 +289,7 @@ class Pass:
         if count := self.handed - before:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
             self._first_take = self._first_take or self.handed - self._offset
-            ahead = self._first_take - count
+            ahead = max(self._first_take - count, self.inherited_ahead)
             self._ahead = min(ahead, REMEMBERED) if ahead > 0 else 0
             first_real = before - self._ahead
             if self._orders or self._later:
@@ -406,6 +407,7 @@ class Passes:
         self._stand_ins: dict[str, Any] = {}
         self._uses: dict[str, int] = {}
         self._kinds: set[str] = set()
+        self._aheads: dict[str, int] = {}
 
     def __iter__(self) -> Iterator[Pass]:
         return (found for found, _ in self._open.values())
@@ -477,8 +479,12 @@ class Passes:
     def _drop_if_used_up(self, number: int) -> None:
         found, iterator = self._open[number]
         if (found.has_ended or data_loader.watcher_of(iterator()) is not found) and found.is_used_up():
+            self._note_ahead(found)
             del self._open[number]
             self._note_only()
+
+    def _note_ahead(self, found: Pass) -> None:
+        self._aheads[found.kind] = max(found._first_take - 1, found.inherited_ahead)
 
     def _note_only(self) -> None:
         self._only = next(iter(self)) if len(self._open) == 1 else None
@@ -521,6 +527,9 @@ class Passes:
 
     def add(self, found: Pass, iterator: Any) -> None:
         """Registers a pass and its iterator under the next pass number. Call it after `prepare`."""
+        for earlier in self:
+            self._note_ahead(earlier)
+        found.inherited_ahead = self._aheads.get(found.kind, 0)
         self._open[self._count] = found, weakref.ref(iterator)
         self._count += 1
         self._kinds.add(found.kind)

@@ -35,7 +35,9 @@ _BINARY = (io.FileIO, io.BufferedReader, gzip.GzipFile, bz2.BZ2File, lzma.LZMAFi
 
 
 def is_input_file(thing: Any) -> bool:
-    """Whether ``thing`` is a file that is open only for reading, and that can seek."""
+    """Whether ``thing`` is a file that is open only for reading and can seek, or an ``mmap``."""
+    if type(thing) is mmap.mmap:
+        return not thing.closed
     try:
         binary = _binary(thing)
         return type(binary) in _BINARY and not binary.closed and not binary.writable() and bool(binary.seekable())
@@ -58,6 +60,9 @@ def packed_file(file: Any) -> tuple[Any, ...] | None:
     """Returns the node for an input file: "file", its path, its class, how it decodes text, and its position."""
     if (position := position_in(file)) is None:
         return None
+    if type(file) is mmap.mmap:
+        # It does not know its file, so only one of the setup can be restored.
+        return "file", "", "mmap", None, str(position)
     text = (file.encoding, file.errors, _newline_of(file)) if type(file) is io.TextIOWrapper else None
     # The position in a text file may have more than 64 bits.
     return "file", _path_of(file), type(_binary(file)).__name__, text, str(position)
@@ -74,6 +79,8 @@ def reopened_file(present: Any, path: str, kind: str, text: tuple[str, str, str 
 def seek(file: Any, position: int) -> bool:
     """Moves an input file to a result of `position_in`. Returns False if the file is closed, or too short by now."""
     if not is_input_file(file):
+        return False
+    if type(file) is mmap.mmap and position > len(file):
         return False
     if position_in(file) != position:
         file.seek(position)

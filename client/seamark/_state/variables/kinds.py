@@ -14,6 +14,7 @@ import enum
 import fractions
 import functools
 import io
+import mmap
 import pathlib
 import socket
 import sys
@@ -204,7 +205,7 @@ def is_input(thing: Any) -> bool:
             return bool(not thing.closed and thing.readable() and not thing.writable())
         except ValueError:  # its buffer is detached
             return False
-    if _names_of_bases(kind) & CHANNELS:
+    if kind is mmap.mmap or _names_of_bases(kind) & CHANNELS:
         return True
     if _is_standard(kind) or kind_of(thing) is not Kind.OF_PROCESS:
         return False

@@ -37,6 +37,7 @@ from seamark._worker.errors.suspects import SUSPECTS
 GATHERED_BYTES = 16 << 20
 """The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""
 CURE = "If the result depends on that, keep it in tensors, arrays or small containers of plain data"
+UNCOUNTED = "only the items that the script takes with next(), islice() or a for statement are counted"
 
 
 class Iterators(Protocol):
@@ -50,6 +51,9 @@ class Iterators(Protocol):
 
     def quick_position_of(self, iterator: Any, is_old: Callable[[Any], object]) -> tuple[Any, Any] | None:
         """Like `position_of`, but None unless the position is quick to save and to restore."""
+
+    def covered(self) -> Collection[int]:
+        """Returns the ids of the generators whose items another iterator takes, and takes again in a new process."""
 
     def is_made_again(self, iterator: Any) -> bool:
         """Whether a new process makes another iterator in place of this one, and so has to assign it."""
@@ -66,6 +70,7 @@ class Variables:
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
         restored_names: the variables, attributes and items that the latest `load` has restored.
+        in_loops: returns the ids of the iterators whose items the running loops are taking.
         keeps_constants: whether the script may have been edited, so that its constants are not restored.
         kept_constants: the name, saved value and present value of each constant that differs for that reason.
     """
@@ -75,6 +80,7 @@ class Variables:
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.clocks = ClockReadings(baseline)
         self.restored_names: tuple[str, ...] = ()
+        self.in_loops: Callable[[], Collection[int]] = tuple
         self.keeps_constants = False
         self.kept_constants: dict[tuple[str, Any, Any], None] = {}
         self._weights: list[torch.Tensor] = []
@@ -85,6 +91,8 @@ class Variables:
         self._lost: list[str] = []
         self._passes: set[int] = set()
         """The ids of the baseline's iterators over DataLoaders."""
+        self._generators: list[Node] = []
+        """The baseline's generators, other than those of datasets."""
         self._files: dict[Node, int | None] = {}
         """The baseline's input files, with their first positions."""
         self._simulators: tuple[str, ...] = ()
@@ -105,6 +113,7 @@ class Variables:
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
         self._passes = {id(node.get()) for node in nodes if watcher_of(node.get())}
+        self._generators = [node for node in nodes if inspect.isgenerator(node.get()) and not node.is_data_set]
         # What a dataset reads is a part of its loader's position, and its workers share the file's offset.
         inputs = [node for node in nodes if not node.is_data_set and kinds.is_input(node.get())]
         files = [node for node in inputs if input_files.is_input_file(node.get())]
@@ -157,6 +166,8 @@ class Variables:
                 GROWTH.measure(shown(path), size, functools.partial(self._is_unbounded, path, thing))
         if growing := [name for name in sorted(GROWTH.named) if not leave_out.left_out().covers(name)]:
             saved["growing"] = growing
+        if uncounted := self._uncounted():
+            saved["uncounted"] = uncounted
         if clocks := self.clocks.packed():
             saved["clocks"] = clocks
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
@@ -292,6 +303,7 @@ class Variables:
         # The run may fail again before its next snapshot, because a misspelled name has left nothing out.
         leave_out.left_out().used.update(saved.get("left_out", ()))
         leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
+        SUSPECTS.add_lost(saved.get("uncounted", ()), f"the generator begins again: {UNCOUNTED}")
         GROWTH.named.update(saved.get("growing", ()))
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
@@ -456,12 +468,25 @@ class Variables:
 
     # --- what is not kept ----------------------------------------------------------------------------------
 
-    def name_iterators(self, but: Collection[int], cure: str, *, but_unused: bool = False) -> None:
+    def _uncounted(self) -> list[str]:
+        """Returns the names of the baseline's generators that have yielded uncounted items, and warns of them."""
+        started = [node for node in self._generators if (found := node.get()) and found.gi_suspended]
+        if not started or self.iterators is None:
+            return []
+        known = {*self.iterators.covered(), *self.in_loops()}
+        paths = (node.path for node in started if id(node.get()) not in known and not self._position_of(node.get()))
+        names = [shown(path) for path in paths if not leave_out.left_out().covers_path(path)]
+        for name in names:
+            tell_user(
+                f"a snapshot does not have the position of {name}, so after a failure it begins again: {UNCOUNTED}"
+            )
+        return names
+
+    def name_iterators(self, but: Collection[int], cure: str) -> None:
         """Warns about variables that hold an iterator whose position is not saved, except for the ids in ``but``.
 
-        With ``but_unused``, a generator counts only from its first item on.
+        If the script's iterators are followed, generators are left to each snapshot, which sees if they have started.
         """
-        idle = {inspect.GEN_CLOSED, *([inspect.GEN_CREATED] if but_unused else [])}
         iterators = {
             name: thing
             for variables in self.baseline.variables().values()
@@ -469,15 +494,15 @@ class Variables:
             if self.baseline.node_of(thing) and id(thing) not in but and kinds.kind_of(thing) is Kind.ITERATOR
             if not (self.iterators and watcher_of(thing)) and not self._position_of(thing)
             if not kinds.restarts_at_iter(thing)
-            if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
+            if not inspect.isgenerator(thing) or (thing.gi_frame and not self.iterators)
         }
         SUSPECTS.add_possible(iterators, f"snapshots don't contain the position of this iterator: {cure}")
         for name in iterators.keys() - self._named:
             if not _may_restart_at_iter(iterators[name]):
                 self._named.add(name)
-                tell_user(
-                    f"a snapshot does not have the position of {name}, so after a failure it begins again: {cure}"
-                )
+                event = f"a snapshot does not have the position of {name}, so after a failure it begins again"
+                condition = f"if the script has used {name} by now, " if self.iterators else ""
+                tell_user(f"{condition}{event}: {cure}")
 
     def _name(self, losses: Mapping[Path, str]) -> None:
         new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}

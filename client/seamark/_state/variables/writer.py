@@ -24,13 +24,15 @@ shared   only if a node is a part of an optimizer's state: by its number, the op
 =======  =====================================================================================================
 
 With ``SEAMARK_LEAVE_OUT``, the key "left_out" has the names that the result lacks for that reason. A snapshot's key
-"growing" has the names of the variables that grow without bound.
+"growing" has the names of the variables that grow without bound, and "uncounted" those of generators that lack a
+position.
 """
 
 from __future__ import annotations
 
 import array
 import enum
+import mmap
 import types
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -385,7 +387,8 @@ def _atom(thing: Any) -> tuple[Any, ...]:
 def _node_of_input(thing: Any) -> tuple[Any, ...] | None:
     if issubclass(type(thing), np.memmap):
         return input_files.packed_memmap(thing)
-    return input_files.packed_file(thing) if input_files.is_input_file(thing) else None
+    can_be_opened = input_files.is_input_file(thing) and type(thing) is not mmap.mmap
+    return input_files.packed_file(thing) if can_be_opened else None
 
 
 def _is_plain_subclass(thing: Any) -> bool:

@@ -26,8 +26,7 @@ from seamark._auto.trainers.lightning.loop import (
     sampler_inside,
 )
 from seamark._base.patching import replaced, wrapped
-from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.orders import orders_of, put_back_orders
+from seamark._state.loaders import resting
 from seamark._state.loaders.wrappers import PassingOn
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
 from seamark._torch.data_loader import persistent_iterator
@@ -63,9 +62,9 @@ class Loaders:
     def packed(self, *, has_ended: bool) -> dict[str, Any]:
         """Returns the recorded loader history and the loaders' generator states, as tensors and plain data."""
         # The position in a running epoch has the state of the training loaders.
-        resting = [name for name in self._loops if has_ended or name != "training"]
+        names = [name for name in self._loops if has_ended or name != "training"]
         return {
-            "resting": {name: [(counters_of(each), orders_of(each)) for each in self._of(name)] for name in resting},
+            "resting": resting.states_of(self._by_name(*names)),
             "made": dict(self._made),
             "begun": self._begun,
             "generators": [generator.get_state() for generator in self._generators(*self._loops)],
@@ -99,10 +98,10 @@ class Loaders:
         for generator, state in zip(self._generators(*self._loops), saved["generators"], strict=False):
             generator.set_state(state)
         # Earlier releases have not saved these.
-        for name, states in saved.get("resting", {}).items():
-            for loader, (counters, orders) in zip(self._of(name), states, strict=False):
-                put_back_counters(loader, counters)
-                put_back_orders(loader, orders)
+        resting.put_back_states(self._by_name(*self._loops), saved.get("resting", {}))
+
+    def _by_name(self, *names: str) -> dict[str, Any]:
+        return {f"{name} {number}": loader for name in names for number, loader in enumerate(self._of(name))}
 
     def _make(self, name: str, setup_data: Callable[[], None]) -> None:
         before, random_numbers = combined_loader_of(self._loops[name]), get_random_numbers()
