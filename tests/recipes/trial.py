@@ -37,10 +37,14 @@ is late on a busy machine that saves each second."""
 
 
 class Limit(NamedTuple):
-    """A limit that docs/train/own-loops.md documents. The result may differ only if the terminal has the warning."""
+    """A limit that the manual documents. The result may differ only if the terminal has the warning."""
 
     applies: Callable[[Recipe], bool]
     warning: str
+
+
+def _slices_kept(recipe: Recipe) -> bool:
+    return recipe["iterator"] == "kept" and recipe["loop"] == "for" and recipe["prefetch"].startswith("class")
 
 
 LIMITS = {
@@ -51,9 +55,9 @@ LIMITS = {
         lambda recipe: recipe["checkpoints"] == "resumed" and machines.vanishes(recipe) and is_in_use(recipe),
         "resuming from the trainer's checkpoint",
     ),
-    "a wrapper that the loop makes anew takes the items of a generator that it keeps": Limit(
-        lambda recipe: recipe["source"].endswith("generator") and recipe["prefetch"] != "no",
-        "because a wrapper that the loop makes anew takes its items",
+    "a generator that is kept for all epochs gives its items to a prefetcher, which doesn't count them": Limit(
+        lambda recipe: recipe["prefetch"] != "no" and (recipe["source"].endswith("generator") or _slices_kept(recipe)),
+        "a snapshot does not have the position of",
     ),
 }
 

@@ -76,12 +76,15 @@ def test_a_shard_that_is_gone_is_named(trial, tmp_path: Path, program: Path, way
     assert "identical" not in read(out)
 
 
-def test_an_uncounted_generator_is_named_before_and_after_a_kill(trial, tmp_path: Path, program: Path) -> None:
+@pytest.mark.parametrize(
+    ("way", "name"), [("uncounted", "held_out['a']"), ("prefetcher_in_slices", "prefetcher.batches")]
+)
+def test_an_uncounted_generator_is_named_before_and_after_a_kill(trial, tmp_path: Path, program: Path, way, name):
     out = tmp_path / "out"
-    assert trial(out, program, "uncounted", "plain", kill_at=27) == KILLED
-    assert "a snapshot does not have the position of held_out['a']" in read(out)
-    assert trial(out, program, "uncounted", "plain") == 0
-    assert "Not restored: held_out['a']" in read(out)
+    assert trial(out, program, way, "plain", kill_at=27) == KILLED
+    assert f"a snapshot does not have the position of {name}" in read(out)
+    assert trial(out, program, way, "plain") == 0
+    assert name in read(out).partition("Not restored: ")[2]
 
 
 STREAMS = """\

@@ -165,6 +165,13 @@ def prefetched_far():
             train(batch)
 
 
+def prefetcher_in_slices():
+    prefetcher = FarAhead(again_and_again(new_loader()))
+    for _ in range(4):
+        for batch in itertools.islice(prefetcher, 7):
+            train(batch)
+
+
 def numbered():
     loader = new_loader()
     batches = enumerate(loader)

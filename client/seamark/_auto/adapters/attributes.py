@@ -95,7 +95,8 @@ class AttributeState:
             f"{owner}.{name}": value
             for owner, holder in self._holders.items()
             for name, value in vars(holder.thing).items()
-            if issubclass(type(value), DataLoader)
+            # The loaders of Accelerate only pretend to be of that class.
+            if issubclass(type(value), DataLoader) or issubclass(type(_base_loader(value)), DataLoader)
         }
 
     def hand_over(self, is_taken: Callable[[Any], bool]) -> dict[str, Any]:
@@ -214,6 +215,10 @@ class AttributeState:
             for name, value in vars(holder.thing).items():
                 if name not in holder.never and not (self._left_out.names and self._left_out.covers(f"{owner}.{name}")):
                     yield f"{owner}.{name}", name in holder.always, value
+
+
+def _base_loader(value: object) -> object:
+    return kinds.attributes_of(value).get("base_dataloader")
 
 
 def _is_of_scripts_class(value: object) -> bool:

@@ -21,7 +21,7 @@ from seamark._auto.loops.followed import FollowedIterator, is_stateful_loader
 from seamark._auto.loops.generator_calls import arguments_of, call_of, is_same_function
 from seamark._auto.loops.lent import name_uncounted, started_generators_in
 from seamark._state.loaders import replay
-from seamark._state.loaders.passes import REMEMBERED, Pass, taking_passes
+from seamark._state.loaders.passes import REMEMBERED, Pass, Passes, taking_passes
 from seamark._state.loaders.process_loaders import keep_workers
 from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
@@ -46,8 +46,8 @@ class ScriptIterators:
         self._followed: dict[int, FollowedIterator] = {}
         self._of_containers: set[int] = set()
         """The ids of the iterators that ``iter`` has made of built-in containers. Some may have been freed since."""
-        self._inside_others: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The generators from which another iterable has taken an item with ``next()``."""
+        self._first_takers = weakref.WeakKeyDictionary[Any, weakref.ref[Passes]]()
+        """For each generator inside of another iterable, the passes of the first one that has taken an item."""
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
@@ -56,11 +56,11 @@ class ScriptIterators:
         if followed is None and id(first) in self._of_containers and type(first) in ITERATORS:
             return function(*arguments)
         # What an iterable does to give a batch is a part of that iterable's position.
-        if taking_passes() is not None:
+        if (taker := taking_passes()) is not None:
             if followed and function is builtins.next and followed.items.taken:
                 followed.is_miscounted = True
-            elif type(first) is GeneratorType:
-                self._inside_others.add(first)
+            elif type(first) is GeneratorType and first not in self._first_takers:
+                self._first_takers[first] = weakref.ref(taker)
             return function(*arguments)
         if type(first) in SCALARS or not (followed or self._has_room()):
             return function(*arguments)
@@ -211,7 +211,9 @@ class ScriptIterators:
         """Returns the ids of the generators inside of other iterators. See ``Iterators``."""
         outer = (followed.value for followed in list(self._followed.values()))
         inner = (each for iterator in outer for each in started_generators_in(iterator))
-        return list(map(id, (*self._inside_others, *inner)))
+        # The position of a later iterable begins in the middle of the generator.
+        taken = (generator for generator, taker in self._first_takers.items() if taker() is not None)
+        return list(map(id, (*taken, *inner)))
 
     def is_made_again(self, iterator: Any) -> bool:
         """Whether `go_to` makes another iterator from the source of this one. See ``Iterators``."""

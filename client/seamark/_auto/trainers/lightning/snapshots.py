@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, major_minor, refuse, suspect_untested
 from seamark._auto.adapters.attributes import SCALARS, Holder
+from seamark._auto.adapters.trainings import RecordedTraining
 from seamark._auto.files.spelling import spelled
 from seamark._auto.record.directory import saved_at
 from seamark._auto.record.names import DIRECTORY
@@ -446,6 +447,10 @@ class AsWithoutSeamark(FitLoop):
         if self._adapter.has_ended and self._adapter.saved:
             # A later training may go on with the same loader.
             self._loaders.load_generators(self._adapter.saved["loaders"])
+            recorded = self._adapter.recorded
+            # The code after the training logs its rows again, but a later training may have rows in the same table.
+            if isinstance(recorded, RecordedTraining) and recorded.is_last_saved:
+                self._files.load(self._adapter.saved["files"])
         if (saved := self._saved) is not None and self._adapter.is_between_epochs:
             self._loaders.make_again(saved["loaders"])
             self._load(is_last=True)
