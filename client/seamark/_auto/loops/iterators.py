@@ -235,8 +235,12 @@ class ScriptIterators:
             if own_pass["has ended"] and not found.is_persistent:
                 exhaust(present)
                 return _arrived(present, own_pass)
-            if found.has_begun_like(own_pass) and found.handed == own_pass["handed before"] + saved.taken:
-                return _arrived(present, own_pass)
+            # Code that has run again may have taken some of the batches, or all.
+            done = found.handed - own_pass["handed before"]
+            if 0 <= done <= saved.taken and found.has_begun_like(own_pass):
+                if done == saved.taken:
+                    return _arrived(present, own_pass)
+                saved = _without_first(saved, own_pass, done)
             followed = self._followed.get(id(present)) or self._follow(present)
             followed.count_anew()
         elif (ready := self._ready_for(present, source, saved)) is not None:
@@ -298,6 +302,16 @@ def _only_pass(position: Position) -> dict[str, Any] | None:
     """Returns the pass of a position that has only one, unless an earlier release has saved it."""
     count, passes = position.passes or (0, {})
     return passes[0] if count == 1 and "handed before" in passes.get(0, ()) else None
+
+
+def _without_first(position: Position, own_pass: dict[str, Any], count: int) -> Position:
+    """Returns the position of an iterator with a single pass, as if its first ``count`` batches were not counted."""
+    return position._replace(
+        taken=position.taken - count,
+        digests={number - count: digest for number, digest in position.digests.items() if number > count},
+        draws={number - count: states for number, states in position.draws.items() if number > count},
+        passes=(1, {0: own_pass | {"handed before": own_pass["handed before"] + count}}),
+    )
 
 
 def _arrived(iterator: Any, saved: dict[str, Any]) -> Any:

@@ -151,6 +151,8 @@ class Pass:
         self._saved: Mapping[str, Any] | None = None
         self._jump = self._gap = range(0)
         """The range of batches that may be skipped, and the range that actually was."""
+        self._skipped_earlier = 0
+        """The batches before that range which an earlier fast-forwarding has skipped."""
 
     @property
     def is_in_snapshots(self) -> bool:
@@ -259,7 +261,8 @@ class Pass:
         order, answer, report = self.workers.receive(iterator, original)
         if report:
             self.busy_seconds += report.seconds / self.workers.count
-            number = self._offset + order + (len(self._gap) if self._offset + order >= self._gap.start else 0)
+            number = self._offset + self._skipped_earlier + order
+            number += len(self._gap) if number >= self._gap.start else 0
             if self.can_skip and number >= self.first_real:
                 self._later[number] = report.worker, report.states
         return order, answer
@@ -345,7 +348,7 @@ class Pass:
         # Earlier releases have not saved that place.
         if "handed before" not in saved or not self.can_begin_again or self.loader is None:
             return False
-        return bool(self._gap) or self.handed > saved["handed before"] or not self.has_begun_like(saved)
+        return self.handed > saved["handed before"] or not self.has_begun_like(saved)
 
     # --- fast-forwarding -----------------------------------------------------------------------------------
 
@@ -376,6 +379,7 @@ class Pass:
         gap = range(self._issued, self._jump.stop)
         if self._issued in self._jump and len(gap) >= FEWEST_SKIPPED:
             data_loader.pass_over_indices(iterator, len(gap), gap.stop)
+            self._skipped_earlier += len(self._gap)
             self._gap, self._issued, self.first_real = gap, gap.stop, gap.stop
             self._generators, self._later, self._orders = dict(self._saved["generators"] if self._saved else {}), {}, {}
             self.workers.tell(iterator, self._generators)

@@ -121,7 +121,7 @@ def _owners(saved: SavedWorkers, living: Sequence[tuple[tuple[str, int], Any]]) 
 
 def keep_workers(loader: Any) -> None:
     """Notes that a restore has brought the loader's running pass to its position, and with it the workers."""
-    if known := _known.get(id(loader)):
+    if (known := _known.get(id(loader))) and known.is_stale:
         known.keep_workers()
 
 
@@ -183,8 +183,11 @@ def _claim(known: _Known) -> SavedWorkers | None:
         # Without an owner, the loader is made later, or its data set has the name of a temporary file.
         return any(owner() is known.loader() for owner in owners) if owners else saved.kind == known.name[0]
 
+    # Of two loaders that are alike, the one whose workers have the saved seed is the right one.
+    running = data_loader.persistent_iterator(known.loader())
+    seed = None if running is None else data_loader.seed_of(running)
     alike = [entry for entry in _unclaimed if fits(*entry)]
-    if claimed := min(alike, key=lambda entry: entry[0].digest != known.name[1], default=None):
+    if claimed := min(alike, key=lambda entry: (entry[0].digest != known.name[1], entry[0].seed != seed), default=None):
         _unclaimed[:] = [entry for entry in _unclaimed if entry is not claimed]
     return claimed[0] if claimed else None
 
