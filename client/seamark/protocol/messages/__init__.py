@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from seamark.protocol.messages.accounts import *
+from seamark.protocol.messages.advice import *
 from seamark.protocol.messages.answers import *
 from seamark.protocol.messages.base import *
 from seamark.protocol.messages.base import Message, by_number

@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 from msgspec import Meta
 from msgspec.structs import replace
 
+from seamark.protocol.messages.advice import Note
 from seamark.protocol.messages.base import (
     Count,
     Duration,
@@ -116,6 +117,8 @@ class JobStatus(Message, frozen=True):
     """The verdicts on the job's resumes; None if the job has no loop that is checked, or the coordinator is older."""
     recovered: Count = 0
     """The number of the latest incident after which a rank has completed a step."""
+    coded_notes: list[Note] = []
+    """Those of ``notes`` that have a code or suggest options."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from seamark.protocol.messages.base import (
     Count,
     Duration,
+    Given,
     Iteration,
     Message,
     Moment,
@@ -356,7 +357,10 @@ class MemberStuck(Message, frozen=True):
 
 
 class AbortJob(Message, frozen=True):
-    """A worker asks to end the whole job (``RestartAbort``). Without a coordinator, the lighthouse tells all agents."""
+    """A worker asks to end the whole job (``RestartAbort``). Without a coordinator, the lighthouse tells all agents.
+
+    ``code`` is one of those in ``advice.py``. ``options`` are the words that ``reason`` suggests adding to the command.
+    """
 
     type_id = 25
     direction = "worker -> agent -> coordinator | lighthouse"
@@ -364,6 +368,11 @@ class AbortJob(Message, frozen=True):
     member: Name
     incarnation: Name
     reason: Text
+    code: Short = ""
+    options: tuple[Given, ...] = ()
+
+    def for_first_release(self) -> Self:
+        return replace(self, code="", options=())
 
 
 class JobAborted(Message, frozen=True):

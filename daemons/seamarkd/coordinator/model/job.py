@@ -18,6 +18,7 @@ from seamark.protocol.messages import (
     JobSpec,
     JobStatus,
     MemberStatus,
+    Note,
     Protection,
     Slot,
     StepLoss,
@@ -145,6 +146,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     checks: JobChecks = field(default_factory=JobChecks)
     losses: list[StepLoss] = []
     restore_errors: RestoreErrors = RestoreErrors()
+    coded_notes: list[Note] = []
 
 
 class Process(Struct):
@@ -193,6 +195,8 @@ class Job(Struct):
     notice: str = ""
     notes: list[str] = field(default_factory=list)
     """Warnings and other notes about the job for the user; see ``notes.py``."""
+    coded_notes: list[Note] = field(default_factory=list)
+    """Those of ``notes`` that have a code or suggest options."""
     checks: JobChecks = field(default_factory=JobChecks)
     losses: list[StepLoss] = field(default_factory=list)
     """Some losses of rank 0, in the order of their arrival. They are stored only with other changes of the job."""
@@ -249,6 +253,8 @@ class Job(Struct):
     """The latest outage of the network or of storage. It is over once a later generation has made progress."""
     outage_errors: dict[str, str] = field(default_factory=dict)
     """By member: the exception of an outage that has ended its script in this generation; empty for a lost peer."""
+    bucket_failed_in: int = -1
+    """The latest generation in which a rank has ended because the job's own bucket did not answer."""
     earlier_state: str = ""
     """The directory with a state of an earlier job, as a rank has named it in the report of an outage."""
     has_checkpoint_file: bool = False
@@ -466,6 +472,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         wait=job.waits.shown if job.state in ("STARTING", "RUNNING") else None,
         checks=job.checks.summary() if job.tracked or job.checks.kept else None,
         recovered=job.incidents.last_recovered,
+        coded_notes=job.coded_notes,
     )
 
 
