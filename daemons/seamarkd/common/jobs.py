@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import JobStatus
+from seamark.protocol.messages import RESTARTS, JobStatus
 
 ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
 """The states that a job never leaves."""
 FAILED_STATES: frozenset[str] = frozenset({"FAILED", "ABORTED"})
-RUNS = "runs"
-"""The status message of a job that is running normally."""
-NO_PROGRESS = "makes no progress"
-"""Prefix of the status message of a job whose ranks have only waited or restarted for a while."""
-HOSTS_MISSING = "too few hosts have joined"
-"""Prefix of the result of a job that timed out waiting for hosts. Its commands then exit with 2, not 1."""
 LATE = 60.0
 """Seconds after a short job ends during which another host's command may still fetch its result."""
 SESSION_STRIDE = 100
@@ -20,8 +14,8 @@ SESSION_STRIDE = 100
 
 
 def restarts_of(status: JobStatus) -> int:
-    """Returns the restart count to display. For a tracked job without the wrapper, full process restarts count."""
-    return max(status.restarts, status.generation) if status.tracked else status.restarts
+    """Returns the number of a job's restarts: in process, by a replacement, or of all processes."""
+    return sum(status.outcomes.get(outcome, 0) for outcome in RESTARTS)
 
 
 def workers_called(status: JobStatus) -> str:

@@ -5,7 +5,26 @@ No other module decides anything by the words of a sentence. Each function here 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from seamark.protocol import messages
+from seamark.protocol.messages import AbortJob, Incident, JobStatus, Note, SavingStep
+from seamarkd.common import last_lines
+from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.common.outcomes import after_quorum
+
 # --- what ranks, agents and lighthouses have reported --------------------------------------------------------
+
+
+def coded_abort(message: AbortJob) -> AbortJob:
+    return message
+
+
+def coded_note(text: str) -> Note:
+    return Note(text)
 
 
 # --- (end of reports) ----------------------------------------------------------------------------------------
@@ -13,3 +32,100 @@ from __future__ import annotations
 #
 #
 # --- what coordinators have decided --------------------------------------------------------------------------
+
+_SAVING = re.compile(rf"{last_lines.SAVES} (\d+) to (.*)", re.DOTALL)
+_QUEUED = re.compile(r"^waits in the queue behind |; lacks \d+ slots? on .*, used by ")
+_CLOSING_CODES = {text: code for code, text in last_lines.CLOSING.items()}
+
+
+def coded_status(status: JobStatus) -> JobStatus:
+    """Returns a job's status with the codes and counts that an older coordinator does not send."""
+    if status.activity:
+        return status
+    saving = _SAVING.fullmatch(status.sentence)
+    ending = coded_result(status.state, status.result)
+    notes = [coded_note(text) for text in (*status.notes, status.notice) if text]
+    return replace(
+        status,
+        activity=messages.IS_SAVING if saving else _activity(status.sentence),
+        saving=SavingStep(int(saving[1]), saving[2]) if saving else None,
+        outcomes=_counted_outcomes(status),
+        end_code=ending.code,
+        end_options=ending.options,
+        coded_notes=[note for note in notes if note.code or note.options],
+        last_lines=[_last_line(text) for text in status.saved.splitlines()],
+    )
+
+
+def _activity(sentence: str) -> str:
+    if sentence.startswith(last_lines.NO_PROGRESS):
+        return messages.IS_STALLED
+    if _QUEUED.search(sentence):
+        return messages.IS_QUEUED
+    return last_lines.ROUTINE.get(sentence, messages.IS_OTHERWISE_BUSY)
+
+
+def coded_result(state: str, result: str) -> Note:
+    """Returns the result of a job that an older coordinator has ended, with its code and options."""
+    if state not in ENDED:
+        return Note(result)
+    if state == "CANCELLED":
+        return Note(result, coded_stop(result))
+    if result.startswith(last_lines.TOO_FEW_HOSTS):
+        return Note(result, messages.HOSTS_MISSING)
+    if state == "SUCCEEDED":
+        return Note(result, messages.OTHER_END)
+    abort = coded_abort(AbortJob("job", "rank", "process", result))
+    if state == "ABORTED":
+        return Note(result, abort.code, abort.options)
+    # The result of a failed job quotes an exception, which may be the script's own.
+    is_bucket = abort.code == messages.BUCKET_UNREACHABLE and "StoreError: " in result
+    return Note(result, messages.BUCKET_UNREACHABLE if is_bucket else messages.OTHER_END)
+
+
+def coded_stop(reason: str) -> str:
+    """Returns the code for the reason with which an older command has stopped a job."""
+    return messages.INTERRUPTED_BY_USER if reason.removeprefix("stopped: ") == "Ctrl-C" else messages.OTHER_END
+
+
+def _last_line(text: str) -> Note:
+    if text in _CLOSING_CODES:
+        return Note(text, _CLOSING_CODES[text])
+    code = messages.SMALLER_BATCH if text.startswith(last_lines.LESS_MEMORY) else ""
+    return Note(text, code, coded_note(text).options)
+
+
+def _counted_outcomes(status: JobStatus) -> dict[str, int]:
+    """Estimates the outcomes from the counters of an older coordinator, in which one restart may be counted twice."""
+    ended = min(status.incidents, status.state in FAILED_STATES)
+    total = max(status.incidents - ended, status.restarts, status.process_restarts, status.generation)
+    others = total - status.generation
+    replaced = max(0, status.process_restarts - status.generation) if status.restarts else others
+    counts = {
+        messages.REPAIRED: others - replaced,
+        messages.REPLACED: replaced,
+        messages.ALL_RESTARTED: status.generation,
+        messages.ENDED_THE_JOB: ended,
+    }
+    return {outcome: count for outcome, count in counts.items() if count}
+
+
+def with_outcomes(incidents: Sequence[Incident], *, has_failed: bool = False) -> list[Incident]:
+    """Returns a job's incidents with the outcomes that an older coordinator has not recorded."""
+    return [
+        one if one.outcome else replace(one, outcome=_outcome(one, is_last=has_failed and one is incidents[-1]))
+        for one in incidents
+    ]
+
+
+def _outcome(incident: Incident, *, is_last: bool) -> str:
+    has_resumed = any(stamps.first_step >= 0 or stamps.state_source for stamps in incident.stamps.values())
+    if is_last and not has_resumed:
+        return messages.ENDED_THE_JOB
+    if incident.next_iteration >= 0:
+        return after_quorum(incident)
+    is_replaced = any(failure.member in incident.started for failure in incident.failures)
+    # Incidents of release 0.3.0 don't name their generation.
+    if incident.ended_generation >= 0 or (incident.stamps and not is_replaced):
+        return messages.ALL_RESTARTED
+    return messages.REPLACED if is_replaced else messages.UNDECIDED

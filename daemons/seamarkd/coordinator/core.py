@@ -228,7 +228,7 @@ class Coordinator:
         job = self.jobs.get(getattr(message, "job", ""))
         if job is None:
             return []
-        effects = self._waits.changed(now, job)
+        effects = [*self._waits.changed(now, job), *self.cluster.settle_incidents(now, job)]
         self.accounts.look(now, job, message)
         self.quarantine.follow_trials(now)
         return effects
@@ -448,6 +448,7 @@ class Coordinator:
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)
+            effects += cluster.settle_incidents(now, job)
             if job.incidents.unstored_timelines or job.held_answers:
                 effects += persist_and_answer(job)
         self._nodes.note_waiting_jobs()

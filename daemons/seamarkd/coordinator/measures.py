@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
+from seamark.protocol.messages import ALL_RESTARTED
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.job import Job, State, dataset_status, highest_step, protection, still_for
+from seamarkd.coordinator.model.job import Job, State, dataset_status, highest_step
+from seamarkd.coordinator.model.job_status import protection, still_for
 from seamarkd.coordinator.model.saves import unsaved
 from seamarkd.metrics.catalogue import JOBS_SHOWN, NODES_SHOWN
 from seamarkd.metrics.reading import Reading
@@ -97,7 +99,8 @@ def _history(coordinator: Coordinator) -> Reading:
     counts = coordinator.cluster.counts
     return {
         "seamark_ended_jobs_total": {outcome.lower(): count for outcome, count in counts.endings.items()},
-        "seamark_restarts_total": {"function": counts.function_restarts, "processes": counts.process_restarts},
+        "seamark_restarts_total": {"function": counts.function_restarts, "processes": counts.outcomes[ALL_RESTARTED]},
+        "seamark_incidents_total": {outcome.replace(" ", "_"): count for outcome, count in counts.outcomes.items()},
         "seamark_faults_total": dict(counts.faults),
         "seamark_repeated_steps_total": counts.repeated_steps,
         "seamark_resume_checks_total": {outcome.replace(" ", "_"): count for outcome, count in counts.verdicts.items()},

@@ -68,7 +68,8 @@ from seamarkd.coordinator.model.effects import (
     ToLighthouse,
     with_clock,
 )
-from seamarkd.coordinator.model.job import Job, on_clock, status
+from seamarkd.coordinator.model.job import Job, on_clock
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.previous_run import load_previous_run
 from seamarkd.coordinator.shards.records import ShardChanges

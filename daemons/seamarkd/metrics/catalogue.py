@@ -83,6 +83,7 @@ COORDINATOR = (
     _counter(
         "seamark_restarts_total", "Restarts of jobs, in the same processes (function) or of all processes,", "scope"
     ),
+    _counter("seamark_incidents_total", "Failures and planned restarts by what has followed them. Counted", "outcome"),
     _counter("seamark_faults_total", "Faults by cause. One fault can stop many ranks. Counted", "cause"),
     Metric(
         "seamark_recovery_seconds",

@@ -6,6 +6,13 @@ import signal
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import (
+    ALL_RESTARTED,
+    CONTINUED_WITHOUT,
+    ENDED_THE_JOB,
+    OVERTAKEN,
+    REPAIRED,
+    REPLACED,
+    UNDECIDED,
     CompletedEvent,
     Event,
     Failure,
@@ -19,10 +26,18 @@ from seamark.protocol.messages import (
 from seamarkd.common.counts import counted
 from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_drill, is_planned
 from seamarkd.common.jobs import first_line
-from seamarkd.common.timeline import outcome
 from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
 
 A_BAD_STEP = "a bad step: "
+OUTCOME_WORDS = {
+    REPAIRED: "all ranks restarted in process",
+    REPLACED: "each lost rank was replaced",
+    ALL_RESTARTED: "all processes were restarted",
+    CONTINUED_WITHOUT: "the job continued without the lost ranks",
+    ENDED_THE_JOB: "this failure ended the job",
+    OVERTAKEN: "the job was stopped or restarted for another reason before it had recovered",
+    UNDECIDED: "the job has not recovered from it",
+}
 
 
 def describe(failure: Failure) -> str:
@@ -41,8 +56,13 @@ def further_failures(incident: Incident) -> list[Failure]:
     return [other for other in others if not (is_bad_step(first.cause) and is_bad_step(other.cause))]
 
 
-def what_followed(incident: Incident, *, has_ended_job: bool) -> list[str]:
-    """Describes which processes were restarted after an incident that did not end with a new quorum."""
+def outcome_in_words(outcome: str) -> str:
+    """Describes the outcome of an incident. That of a later release is shown as it is."""
+    return OUTCOME_WORDS.get(outcome, outcome)
+
+
+def what_followed(incident: Incident) -> list[str]:
+    """Describes the outcome of an incident, with each replacement that no quorum has followed."""
     alone = [
         f"only {subject_of(failure)} was restarted: forked "
         f"{max(0.0, incident.started[failure.member] - began_at(failure)) * 1e3:.1f} ms later, seen by "
@@ -50,12 +70,14 @@ def what_followed(incident: Incident, *, has_ended_job: bool) -> list[str]:
         for failure in incident.failures
         if failure.member in incident.started
     ]
-    if has_ended_job and not outcome(incident):
-        return ["this failure ended the job"]
-    # Incidents of release 0.3.0 don't name their generation.
-    if incident.ended_generation >= 0 or (incident.stamps and not alone):
-        return ["all processes were restarted"]
-    return alone or ["the outcome was not recorded"]
+    is_alone = incident.outcome == REPLACED and incident.next_iteration < 0
+    return alone if is_alone and alone else [outcome_in_words(incident.outcome)]
+
+
+def has_phases(incident: Incident) -> bool:
+    """Whether the ranks have restarted in process after an incident, so that the phases of that restart are shown."""
+    # The ranks may still come together while the coordinator stops them.
+    return incident.next_iteration >= 0 and incident.outcome not in (ENDED_THE_JOB, OVERTAKEN)
 
 
 def subject_of(failure: Failure) -> str:

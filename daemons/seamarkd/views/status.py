@@ -12,10 +12,15 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from seamark._base.shortening import UNPROTECTED, without_whole_list
+from seamark._base.shortening import without_whole_list
 from seamark.protocol.codec import Reason
 from seamark.protocol.legacy import FIRST
 from seamark.protocol.messages import (
+    IS_QUEUED,
+    IS_RUNNING,
+    IS_STALLED,
+    IS_SUBMITTED,
+    NOT_PROTECTED,
     REPLICAS,
     CoordinatorStatus,
     DatasetStatus,
@@ -29,9 +34,11 @@ from seamark.protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
-from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line, workers_called
+from seamarkd.common.jobs import ENDED, first_line, workers_called
+from seamarkd.common.older_releases import coded_status
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
+from seamarkd.views.activity import activity_of
 from seamarkd.views.checks import counts_line, difference_of
 from seamarkd.views.pace import describe_slowness, has_changed
 from seamarkd.views.protection import warnings
@@ -126,6 +133,8 @@ class JobRow(NamedTuple):
     user: str
     sentence: str
     bad: bool
+    is_calm: bool = False
+    """Whether the job simply runs, so that ``sentence`` adds nothing to its state."""
 
 
 class DatasetRow(NamedTuple):
@@ -423,12 +432,13 @@ def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:
 
 def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> None:
     """Adds the jobs and their ranks. ``waiting`` says what the quorum of each job waits for."""
-    active = [with_slowness(job, coordinator) for job in coordinator.jobs if job.state not in ENDED]
+    active = [with_slowness(coded_status(job), coordinator) for job in coordinator.jobs if job.state not in ENDED]
     ended = _ended_jobs(coordinator)
     report.more_ended = max(0, len(ended) - ENDED_SHOWN)
-    for job in [*active, *ended[-ENDED_SHOWN:]]:
+    for job in [*active, *map(coded_status, ended[-ENDED_SHOWN:])]:
         runs = job.state not in (*ENDED, "PENDING")
-        sentence = (waiting.get(job.job) if runs else job.result) or job.sentence
+        news = waiting.get(job.job) if runs else job.result
+        sentence = news or activity_of(job)
         details = coordinator.details.get(job.job, JobDetails())
         problem = job_problem(job, sentence, len(details.finished))
         if problem:
@@ -437,17 +447,19 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
             report.add("note", f"job {job.job}: {difference}", job.job)
         guest = coordinator.users.get(job.job)
         user = user_name(guest_id(guest)) if guest else details.user
-        report.jobs.append(JobRow(job, details, user, sentence, bad=bool(problem)))
+        is_calm = job.activity == IS_RUNNING and not news
+        report.jobs.append(JobRow(job, details, user, sentence, bool(problem), is_calm))
         for dataset in job.datasets:
             report.datasets.append(DatasetRow(job.job, dataset, bad=dataset.quarantined + dataset.failed > 0))
     for job in active:
         for warning in warnings(job).values():
             report.add("warning", f"job {job.job}: {warning}", job.job)
+        unprotected = {note.text for note in job.coded_notes if note.code == NOT_PROTECTED}
         for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
             if note == difference_of(job):
                 continue
             text = f"job {job.job}: {without_whole_list(note)}"
-            report.add("warning" if note.startswith(UNPROTECTED) else "note", text, job.job)
+            report.add("warning" if note in unprotected else "note", text, job.job)
         if job.checks and job.checks.counts:
             report.add("remark", f"job {job.job}: {counts_line(job.checks.counts)}", job.job)
         if job.slowness and not has_changed(job.slowness):
@@ -482,10 +494,10 @@ def ranks_cell(job: JobStatus) -> str:
 def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
     """Describes an active job's problem, or returns an empty string. ``finished`` is the number of finished ranks."""
     if job.state == "PENDING":
-        return f"job {job.job} {'' if sentence.startswith('waits') else 'waits for free slots: '}{sentence}"
+        return "" if job.activity in (IS_QUEUED, IS_SUBMITTED) else f"job {job.job} is pending: {sentence}"
     if job.state == "RUNNING" and job.alive + finished < job.world_size:
         return f"job {job.job} runs with {job.alive} of {job.world_size} {workers_called(job)}: {sentence}"
-    if job.sentence.startswith(NO_PROGRESS):
+    if job.activity == IS_STALLED:
         return f"job {job.job} {job.sentence}"
     return f"job {job.job}: {job.unsaved}" if job.unsaved and job.state not in ENDED else ""
 

@@ -5,12 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from seamark.protocol.messages import CLOSE, DIFFERS, IDENTICAL, Incident, JobStatus, MemberStatus, Pace, ResumeCheck
+from seamark.protocol.messages import (
+    CLOSE,
+    CONTINUED_WITHOUT,
+    DIFFERS,
+    IDENTICAL,
+    IS_RUNNING,
+    Incident,
+    JobStatus,
+    MemberStatus,
+    Pace,
+    ResumeCheck,
+)
 from seamarkd.common.detectors import is_bad_step, is_planned
 from seamarkd.common.jobs import FAILED_STATES, first_line
+from seamarkd.common.older_releases import coded_status, with_outcomes
 from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
+from seamarkd.views.activity import KINDS_OF_RESTARTS, activity_of
 from seamarkd.views.checks import counts_line, notes_of, suspect_lines
-from seamarkd.views.failures import describe, first_check, further_failures, subject_of, what_followed
+from seamarkd.views.failures import describe, first_check, further_failures, has_phases, subject_of, what_followed
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
 from seamarkd.views.protection import fault_cost, protection_facts, warnings
 from seamarkd.views.status import rank_row, worst_first
@@ -53,7 +66,7 @@ class IncidentView(NamedTuple):
     is_over: bool
     """Whether all ranks have completed a step since the incident."""
     followed: list[str]
-    """Which processes were restarted, if no restart in process followed."""
+    """The incident's outcome in words."""
     outcome: list[tuple[str, str]]
     pause: str
     phases: list[Phase]
@@ -93,7 +106,9 @@ class JobView(NamedTuple):
     status: JobStatus
     tone: Tone
     sentence: str
-    """The reason why the job ended, or its current activity."""
+    """The reason why the job ended, or its current activity; empty if it simply runs."""
+    restarts: list[tuple[str, int]]
+    losses_without_replacement: int
     incidents: list[IncidentView]
     """The job's most recent incidents, newest first."""
     older: int
@@ -137,7 +152,10 @@ def job_view(
         every_rank: whether to show all ranks.
         pace: the job's step times, or None if the coordinator's release does not report them.
     """
-    sentence, slowness = status.result or status.sentence, status.slowness
+    status = coded_status(status)
+    incidents = with_outcomes(incidents, has_failed=status.state in FAILED_STATES)
+    sentence = status.result or activity_of(status)
+    slowness = status.slowness
     shown = incidents[-INCIDENTS_SHOWN:][::-1]
     ranks = rank_lines(members, incidents, finished, pace.computes if pace else {}, slowness.rank if slowness else -1)
     limit = len(ranks) if every_rank else RANKS_SHOWN
@@ -151,15 +169,10 @@ def job_view(
     return JobView(
         status=status,
         tone=tone_of(status, sentence, len(finished)),
-        sentence=sentence,
-        incidents=[
-            _incident(
-                incident,
-                date(incident),
-                has_ended_job=incident.number == status.incidents and status.state in FAILED_STATES,
-            )
-            for incident in shown
-        ],
+        sentence="" if status.activity == IS_RUNNING else sentence,
+        restarts=[(f"Restarts {words}", status.outcomes.get(kind, 0)) for kind, words in KINDS_OF_RESTARTS.items()],
+        losses_without_replacement=status.outcomes.get(CONTINUED_WITHOUT, 0),
+        incidents=[_incident(incident, date(incident)) for incident in shown],
         older=status.incidents - len(shown),
         ranks=ranks[:limit],
         more_ranks=len(ranks[limit:]),
@@ -223,10 +236,9 @@ def rank_lines(
     return lines
 
 
-def _incident(incident: Incident, at: float | None, *, has_ended_job: bool) -> IncidentView:
+def _incident(incident: Incident, at: float | None) -> IncidentView:
     first, stamps = incident.failures[0], incident.stamps
-    # The ranks may still come together while the coordinator ends the job.
-    rows = segments(incident) if incident.next_iteration >= 0 and not has_ended_job else []
+    rows = segments(incident) if has_phases(incident) else []
     seconds = total(rows)
     consequences = [f"{subject_of(failure)}: {first_line(failure.cause.text)}" for failure in incident.consequences]
     phases = []
@@ -250,7 +262,7 @@ def _incident(incident: Incident, at: float | None, *, has_ended_job: bool) -> I
         duration=in_words(seconds) if rows else "",
         cost=cost(incident) if rows and stamps else "",
         is_over=len(stamps) >= len(incident.members) and all(times.first_step >= 0 for times in stamps.values()),
-        followed=[] if rows else what_followed(incident, has_ended_job=has_ended_job),
+        followed=what_followed(incident),
         outcome=outcome(incident),
         pause=in_words(paused) if (paused := pause(incident) or seconds) else "",
         phases=phases,

@@ -5,16 +5,15 @@ Problems are identified by the same rules as in ``seamark status``.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
+from seamark.protocol.messages import UNDECIDED, CoordinatorStatus, JobDetails, LighthouseStatus
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, FAILED_STATES, RUNS, first_line
-from seamarkd.views.failures import A_BAD_STEP, describe
+from seamarkd.common.jobs import ENDED, FAILED_STATES, first_line
+from seamarkd.views.failures import A_BAD_STEP, describe, outcome_in_words
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import JobRow, NodeRow, Report, assess, ranks_cell
 from seamarkd.web.recent_faults import Fault
@@ -58,15 +57,6 @@ class FaultLine(NamedTuple):
     outcome: str
 
 
-class Run(NamedTuple):
-    """The submission time and final failure time of the latest job with a given name."""
-
-    began: float
-    """The Unix time at which the job was submitted, or -1.0 if unknown."""
-    failed: float
-    """The Unix time at which the job failed, or infinity if it has not failed."""
-
-
 class Overview(NamedTuple):
     """The content of the overview page."""
 
@@ -98,7 +88,7 @@ def overview(
 ) -> Overview:
     """Builds the overview page. ``exposed`` lists the addresses that other machines can reach without keys."""
     report = assess(coordinator, lighthouse, exposed)
-    runs = {} if isinstance(coordinator, str) else {job.job: _run(job, coordinator.details) for job in coordinator.jobs}
+    submitted = {} if isinstance(coordinator, str) else _submission_times(coordinator)
     capacity = [] if isinstance(coordinator, str) else coordinator.nodes
     active = [_job_line(row) for row in report.jobs if row.status.state not in ENDED]
     ended = [row for row in reversed(report.jobs) if row.status.state in ENDED]
@@ -108,7 +98,7 @@ def overview(
     return Overview(
         # Replica groups can run without a coordinator. Such a job has no page to link to.
         problems=[
-            Problem(shortened(text, SENTENCE_SHOWN), job if job in runs else "")
+            Problem(shortened(text, SENTENCE_SHOWN), job if job in submitted else "")
             for _, text, job in report.of_severity("problem")
         ],
         warnings=of_jobs,
@@ -119,7 +109,7 @@ def overview(
         knows_jobs=not isinstance(coordinator, str),
         jobs=[*sorted(active, key=lambda line: (TONES.index(line.tone), -line.began)), *map(_job_line, ended)],
         more_ended=report.more_ended,
-        faults=_fault_lines(faults, runs)[:FAULTS_SHOWN],
+        faults=_fault_lines(faults, submitted)[:FAULTS_SHOWN],
         nodes=nodes[:NODES_SHOWN],
         node_count=len(nodes),
         nodes_with_problem=sum(node.bad for node in nodes),
@@ -151,7 +141,7 @@ def node_lines(report: Report) -> list[NodeRow]:
 
 def _job_line(row: JobRow) -> JobLine:
     job = row.status
-    sentence = "" if row.sentence == RUNS else row.sentence
+    sentence = "" if row.is_calm else row.sentence
     return JobLine(
         name=job.job,
         user=row.user,
@@ -166,21 +156,18 @@ def _job_line(row: JobRow) -> JobLine:
     )
 
 
-def _run(job: JobStatus, details: Mapping[str, JobDetails]) -> Run:
-    """Returns the submission time and failure time of ``job``."""
-    began = details.get(job.job, JobDetails()).submitted_at
-    return Run(began, began + job.running_for if began >= 0 and job.state in FAILED_STATES else math.inf)
+def _submission_times(coordinator: CoordinatorStatus) -> dict[str, float]:
+    """Returns the Unix time at which each job was submitted, or -1.0 if that is unknown."""
+    return {job.job: coordinator.details.get(job.job, JobDetails()).submitted_at for job in coordinator.jobs}
 
 
-def _fault_lines(faults: Iterable[Fault], runs: Mapping[str, Run]) -> list[FaultLine]:
+def _fault_lines(faults: Iterable[Fault], submitted: Mapping[str, float]) -> list[FaultLine]:
     """Builds the fault list, merging a job's consecutive identical faults into one row with the latest time.
 
     Faults of an earlier job with the same name are omitted, because the coordinator no longer knows that job.
     """
-    unknown = Run(-1.0, math.inf)
     lines = []
-    found = [(fault, runs.get(fault.job, unknown)) for fault in faults]
-    present = (_fault_line(fault, run) for fault, run in found if fault.at is None or fault.at >= run.began)
+    present = (_fault_line(fault) for fault in faults if fault.at is None or fault.at >= submitted.get(fault.job, -1.0))
     for _, same in groupby(present, key=lambda line: (line.job, line.text)):
         last, *others = same
         # Each rank reports a bad step, so their number says nothing.
@@ -189,12 +176,8 @@ def _fault_lines(faults: Iterable[Fault], runs: Mapping[str, Run]) -> list[Fault
     return lines
 
 
-def _fault_line(fault: Fault, run: Run) -> FaultLine:
-    back = fault.back_after
-    outcome = "" if back is None else "all ranks are together again"
-    if fault.at is not None and back is not None and fault.at + back >= run.failed:
-        # The ranks still came together while the coordinator ended the job.
-        outcome = "the job has ended"
+def _fault_line(fault: Fault) -> FaultLine:
+    outcome = "" if fault.outcome == UNDECIDED else outcome_in_words(fault.outcome)
     text = describe(fault.failure)
     if fault.failure.cause.kind == "hang" and len(lines := fault.failure.cause.text.splitlines()) > 1:
         # The second line names the rank that the others wait for.

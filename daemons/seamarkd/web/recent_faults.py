@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from seamark.protocol.messages import Event, Failure, FailureEvent, Incident, QuorumEvent, Snapshot
+from seamark.protocol.messages import RANKS, UNDECIDED, Event, Failure, FailureEvent, Incident, JobStatus, Snapshot
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.event_cursor import EventCursor
+from seamarkd.common.older_releases import coded_status, with_outcomes
 
 KEPT = 200
 EXPLAINED = 24
@@ -22,14 +23,14 @@ class Fault:
         job: the name of the affected job.
         failure: the published failure record.
         at: Unix time; None if it happened before this process knew the lighthouse's clock.
-        back_after: seconds until all ranks began the next iteration; None until then.
-        asked: whether the coordinator has been asked for the whole cause.
+        outcome: that of its incident; empty for a replica group, which has no incidents.
+        asked: whether the coordinator has been asked for the whole cause and the outcome.
     """
 
     job: str
     failure: Failure
     at: float | None
-    back_after: float | None = None
+    outcome: str = UNDECIDED
     asked: bool = False
 
     @property
@@ -37,6 +38,11 @@ class Fault:
         """Whether a part of its cause is missing: how the process ended, or where ranks hang."""
         cause = self.failure.cause
         return (cause.kind == "signal" and cause.status == 0) or (cause.kind == "hang" and "\n" not in cause.text)
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the coordinator may know more about it."""
+        return self.is_vague or self.outcome == UNDECIDED
 
 
 class RecentFaults:
@@ -46,6 +52,8 @@ class RecentFaults:
         self._cursor = EventCursor()
         self._faults: dict[tuple[int, str, int], Fault] = {}
         """The faults, keyed by (epoch, job, event number)."""
+        self._decided: dict[str, dict[str, int]] = {}
+        """By job: the outcomes of its incidents in the latest status."""
 
     def newest_first(self) -> list[Fault]:
         """Returns the faults from newest to oldest, followed by any that have no timestamp."""
@@ -80,30 +88,38 @@ class RecentFaults:
         """Processes a job's missed events from an event snapshot."""
         if self._cursor.turn(snapshot.epoch) == "old":
             return
-        missed: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
-        for event in sorted(missed, key=lambda event: event.sequence):
+        for event in sorted(snapshot.failures, key=lambda event: event.sequence):
             if event.sequence > self._cursor.position(snapshot.job):
                 self._take(event, offset)
         self._cursor.advance(snapshot.job, snapshot.sequence)
 
-    def to_explain(self) -> list[Fault]:
-        """The newest faults whose whole cause was not asked for yet."""
-        return [fault for fault in self.newest_first()[:EXPLAINED] if fault.is_vague and not fault.asked]
+    def observe(self, jobs: Iterable[JobStatus]) -> None:
+        """Lets undecided faults be asked for again, if the coordinator has decided more about their job."""
+        before = self._decided
+        self._decided = {job.job: coded_status(job).outcomes for job in jobs}
+        for fault in self._faults.values():
+            if fault.outcome == UNDECIDED and before.get(fault.job) != self._decided.get(fault.job):
+                fault.asked = False
 
-    def explain(self, job: str, incidents: Iterable[Incident]) -> bool:
-        """Fills in incomplete causes from the coordinator's incidents, which record how each process exited.
+    def to_explain(self) -> list[Fault]:
+        """The newest faults whose whole cause and outcome were not asked for yet."""
+        return [fault for fault in self.newest_first()[:EXPLAINED] if fault.is_incomplete and not fault.asked]
+
+    def explain(self, job: str, incidents: Sequence[Incident]) -> bool:
+        """Fills in outcomes and incomplete causes from the coordinator's incidents.
 
         Returns:
             Whether a fault has changed.
         """
         # A process may hang several times, and the incident of a hang may name another rank.
-        known = {_key(failure): failure for incident in incidents for failure in incident.failures}
+        known = {_key(failure): (failure, one.outcome) for one in with_outcomes(incidents) for failure in one.failures}
         changed = False
         for fault in self._faults.values():
-            if fault.job == job and fault.is_vague:
-                cause = known.get(_key(fault.failure), fault.failure)
-                changed |= cause != fault.failure
-                fault.failure = cause
+            if fault.job == job and fault.is_incomplete and _key(fault.failure) in known:
+                failure, outcome = known[_key(fault.failure)]
+                changed |= (failure, outcome) != (fault.failure, fault.outcome)
+                fault.failure = failure
+                fault.outcome = outcome
         return changed
 
     def missed(self, epoch: int, latest: Mapping[str, int]) -> list[str]:
@@ -114,17 +130,11 @@ class RecentFaults:
         if isinstance(event, FailureEvent) and not is_planned(event.failure):
             at = event.failure.published_at
             key = (event.epoch, event.job, event.sequence)
-            self._faults.setdefault(key, Fault(event.job, event.failure, None if offset is None else at + offset))
+            date = None if offset is None else at + offset
+            outcome = UNDECIDED if event.group == RANKS else ""
+            self._faults.setdefault(key, Fault(event.job, event.failure, date, outcome))
             while len(self._faults) > KEPT:
                 del self._faults[next(iter(self._faults))]
-        elif isinstance(event, QuorumEvent):
-            for (epoch, job, _), fault in self._faults.items():
-                seconds = event.answered_at - fault.failure.published_at
-                # The first quorum of a job does not end the faults of an earlier one with the same name.
-                is_another_job = event.restarts == 0 and fault.failure.iteration >= 0
-                if (epoch, job) == (event.epoch, event.job) and seconds >= 0 and not is_another_job:
-                    # The quorum right after the fault may arrive later than the next one, with a snapshot.
-                    fault.back_after = seconds if fault.back_after is None else min(seconds, fault.back_after)
 
 
 def _key(failure: Failure) -> str | float:

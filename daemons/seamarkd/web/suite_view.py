@@ -153,6 +153,8 @@ class SuiteView:
         if isinstance(lighthouse, LighthouseStatus) and lighthouse.clock >= 0:
             self._offset = lighthouse.wall_clock - lighthouse.clock
             self.faults.date(self._offset)
+        if isinstance(coordinator, CoordinatorStatus):
+            self.faults.observe(coordinator.jobs)
         return coordinator, lighthouse
 
     async def _coordinator_status(self) -> CoordinatorStatus | str:
@@ -186,7 +188,7 @@ class SuiteView:
         status = await self._job_status(job)
         # There may be a thousand incidents, so they are requested only after a change, or every few seconds while the
         # ranks still report their times for the last one.
-        version = (status.incidents, status.iteration)
+        version = (status.incidents, status.iteration, sum(status.outcomes.values()))
         ask_incidents = partial(self._incidents, job)
         known = await self._answers.get(("incidents", job), INCIDENTS_FRESH, ask_incidents, version)
         return JobHistory(status, *known)
@@ -302,7 +304,7 @@ class SuiteView:
             with suppress(RefusedError, UnreachableError):
                 # This bypasses the shared answers, which may be older than the fault.
                 await self._incidents(job)
-            if not any(fault.is_vague for fault in faults):
+            if not any(fault.is_incomplete for fault in faults):
                 return
 
     async def _catch_up(self, job: str) -> None:

@@ -48,7 +48,7 @@ def test_the_printed_command_resumes_without_the_likely_variable(tmp_path: Path,
     assert TRAPPED in terminal
     assert re.search(r"The likely cause is the saved value of [\w.]+\.table_name \(", terminal), terminal
     assert " s, 2 restarts" in terminal
-    assert "to go on from there" not in terminal
+    assert "to resume once the cause is fixed" not in terminal
     assert re.search(r"step 1[01]\b", follow_advice(tmp_path, terminal, env))
 
 

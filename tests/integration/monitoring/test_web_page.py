@@ -94,7 +94,7 @@ def test_a_killed_rank_is_on_the_page_within_a_second(
         run.kill(1)
         seen_at = chromium.wait("seenAt") / 1e3
         assert seen_at - killed_at < 1.0
-        chromium.wait("document.getElementById('faults').innerText.includes('together again')")
+        chromium.wait("document.getElementById('faults').innerText.includes('was replaced')")
         run.wait_step(1, 40, 1)
         chromium.wait("document.getElementById('health').innerText.includes('Everything works')")
         chromium.wait("/4.4\\s+\\d+\\s+1\\s/.test(document.getElementById('jobs').innerText)")

@@ -752,7 +752,7 @@ class Worker:
             self.host.exited(self.incarnation)
 
     def _begin(self) -> None:
-        if self.alive:
+        if self.alive and self.cluster.is_wrapped:
             self._begun = True
             self.to_agent.send(WorkerHello(JOB, self.member, self.incarnation, 1, True))
             self.connect()
@@ -861,6 +861,8 @@ class Cluster:
         self.chance = random.Random(seed)
         self.now = 1.0
         self.completing = False
+        self.is_wrapped = True
+        """Otherwise a worker is a plain script, which sends nothing and runs until it is ended."""
         self.broken_pipes = self.chance.choice([0.0, 0.0, 0.5, 1.0])
         """Probability that a rank in a collective sees the end of a peer by itself."""
         self.import_time = 0.0

@@ -118,4 +118,4 @@ def test_a_slow_rank_is_said_once(capsys) -> None:
 def test_the_same_command_is_not_advised_after_a_refused_reshard(capsys, result: str, is_advised: bool) -> None:
     ended = replace(RUNNING, state="ABORTED", result=result, saved=f"the newest saved state is step 7\n{GOES_ON}")
     assert Follower(Lost(ended), "job").attach() == 3
-    assert (GOES_ON in capsys.readouterr().err) == is_advised
+    assert ("to resume, run" in capsys.readouterr().err) == is_advised

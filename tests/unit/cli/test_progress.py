@@ -3,7 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import DIFFERS, IDENTICAL, CheckSummary, Incident, ResumeCheck, ResumeVerdict, Stamps
+from seamark.protocol.messages import (
+    DIFFERS,
+    IDENTICAL,
+    IS_RUNNING,
+    CheckSummary,
+    Incident,
+    ResumeCheck,
+    ResumeVerdict,
+    Stamps,
+)
 from seamarkd.cli.run.progress import (
     MAX_REQUESTS,
     SLOW,
@@ -14,9 +23,12 @@ from seamarkd.cli.run.progress import (
     recovery_line,
     result_line,
 )
+from seamarkd.common.older_releases import coded_status
 from support.statuses import job
 
-RUNS = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
+OLDER = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
+"""The status of a coordinator that sends no codes."""
+RUNS = replace(OLDER, activity=IS_RUNNING)
 KILLED = "rank 1 killed by SIGKILL; all workers are restarted"
 
 
@@ -24,7 +36,9 @@ def printed(*sentences, seconds=1.0):
     events, incidents, lines = Events(), 0, []
     for number, sentence in enumerate(sentences):
         incidents += sentence == KILLED
-        lines.append(events.take(replace(RUNS, sentence=sentence, incidents=incidents), number * seconds))
+        lines.append(
+            events.take(coded_status(replace(OLDER, sentence=sentence, incidents=incidents)), number * seconds)
+        )
     return list(filter(None, lines))
 
 
@@ -44,7 +58,7 @@ def test_each_failure_is_printed_once():
 def test_a_drain_is_not_printed_again_after_each_save():
     drains, first, second = "node b drains: SIGTERM", "saves step 3 to /data", "saves step 5 to /data"
     lines = printed("runs", drains, first, drains, second, drains, "runs", drains)
-    assert lines == [drains, first, second, "is running", drains]
+    assert lines == [drains, "is saving step 3 to /data", "is saving step 5 to /data", "is running", drains]
 
 
 def test_a_wait_and_its_end_are_printed():
@@ -52,7 +66,7 @@ def test_a_wait_and_its_end_are_printed():
 
 
 def test_a_slow_start_is_printed_once():
-    assert printed(*["starts the workers"] * 5, seconds=SLOW / 2) == ["starts the workers"]
+    assert printed(*["starts the workers"] * 5, seconds=SLOW / 2) == ["is starting its workers"]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +99,7 @@ def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
     [
         ({}, [], "no restart"),
         ({"incidents": 1, "restarts": 1}, [], "1 restart in process"),
-        ({"incidents": 3, "restarts": 2, "generation": 1}, [], "3 restarts, 2 in process"),
+        ({"incidents": 3, "restarts": 2, "generation": 1}, [], "3 restarts: 2 in process and 1 of all processes"),
         ({"incidents": 2, "generation": 2}, [0, 0], "2 restarts, lost 4.0 s"),
         ({"incidents": 2, "generation": 2}, [0], "2 restarts, lost at least 2.0 s"),
         ({"incidents": 1, "generation": 1}, [20], "1 restart, lost at least 2.0 s"),
@@ -95,8 +109,16 @@ def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
 def test_the_result_sums_up_restarts_lost_time_and_verdicts(changes, known, summary):
     recoveries = Recoveries()
     recoveries.lines([incident(number, repeated_steps=steps) for number, steps in enumerate(known, 1)])
-    calm = replace(RUNS, state="SUCCEEDED", result="done", restarts=0, process_restarts=0, generation=0)
-    assert result_line(replace(calm, **changes), recoveries).plain.endswith(f"succeeded: done (0.0 s, {summary})")
+    calm = replace(OLDER, state="SUCCEEDED", result="done", restarts=0, process_restarts=0, generation=0)
+    ended = coded_status(replace(calm, running_for=9.0, **changes))
+    assert result_line(ended, recoveries).plain.endswith(f"succeeded: done (9.0 s, {summary})")
+
+
+def test_a_job_does_not_claim_to_have_lost_more_time_than_it_has_run():
+    recoveries = Recoveries()
+    recoveries.lines([incident(repeated_steps=0, pause=907.0)])
+    ended = replace(RUNS, state="SUCCEEDED", running_for=768.0, outcomes={"all restarted": 1})
+    assert result_line(ended, recoveries).plain.endswith("(768.0 s, 1 restart)")
 
 
 @pytest.mark.parametrize(
@@ -111,8 +133,8 @@ def test_the_result_sums_up_restarts_lost_time_and_verdicts(changes, known, summ
     ],
 )
 def test_the_failure_that_ends_a_job_is_no_restart(state, incidents, generation, summary):
-    ended = replace(RUNS, state=state, incidents=incidents, generation=generation, restarts=0, process_restarts=0)
-    assert result_line(ended, Recoveries()).plain.endswith(f"(0.0 s, {summary})")
+    ended = replace(OLDER, state=state, incidents=incidents, generation=generation, restarts=0, process_restarts=0)
+    assert result_line(coded_status(ended), Recoveries()).plain.endswith(f"(0.0 s, {summary})")
 
 
 def test_an_attached_command_skips_earlier_restarts_and_stops_asking():

@@ -37,12 +37,13 @@ from seamark.protocol.messages import (
 )
 from seamarkd.agent.rules.core import Agent
 from seamarkd.common.effects import Publish
-from seamarkd.common.jobs import NO_PROGRESS
+from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lighthouse_events import STORE_PATIENCE
 from seamarkd.coordinator.model.effects import ToLighthouse
-from seamarkd.coordinator.model.job import record, status
+from seamarkd.coordinator.model.job import record
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.group import INTRODUCTION_TIME
 from support.agent_bench import NOW, roster, spec, started, to_coordinator, to_lighthouse

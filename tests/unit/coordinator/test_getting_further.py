@@ -27,9 +27,10 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.detectors import NO_RANK_WORKS
-from seamarkd.common.jobs import ENDED, NO_PROGRESS, SESSION_STRIDE
+from seamarkd.common.jobs import ENDED, SESSION_STRIDE
+from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.coordinator.model.fault_causes import kind_of
-from seamarkd.coordinator.model.job import status
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.restart_limits import LONG_RUN, OUTAGES, REPORT_TIMEOUT
 from support.coordinator_bench import Bench
 from support.proofs import seeds
@@ -254,7 +255,7 @@ def test_the_status_says_when_ranks_only_restart() -> None:
         return status(training.job, training.bench.now + 10.0).sentence
 
     training.until_given_up(OUTAGE, most=3)
-    assert sentence() == "3 restarts; its steps are not known, because it has not called ping(): runs"
+    assert sentence() == "3 restarts; its steps are not known, because it has not called ping()"
     training.bench.now += 1.0
     training.bench.send(JobProgress("job", {"job/0": 1}, {}))
     assert sentence() == "runs"

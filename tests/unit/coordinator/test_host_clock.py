@@ -10,7 +10,8 @@ from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.effects import DeleteJob, Persist, with_clock
-from seamarkd.coordinator.model.job import JobRecord, on_clock, restored, status
+from seamarkd.coordinator.model.job import JobRecord, on_clock, restored
+from seamarkd.coordinator.model.job_status import status
 from support.stored_records import record
 
 OLD = HostClock("old", 1_000_000.0)

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from seamark.protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
-from seamarkd.cli.run.follower import saved_lines
+from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, saved_lines
 from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
-from seamarkd.coordinator.model.job import record, restored, status
+from seamarkd.coordinator.model.job import record, restored
+from seamarkd.coordinator.model.job_status import status
 from support.coordinator_bench import Bench
 
 Report = SaveReport | TrainingReport | JobProgress
@@ -47,7 +47,9 @@ def stopping(reports: list[Report]) -> Bench:
 
 def lines_of(bench: Bench, command: str = "") -> list[str]:
     bench.all_stopped()
-    return saved_lines(status(restored(bench.now, record(bench.job), []), bench.now), command, terminated=False)
+    return saved_lines(
+        status(restored(bench.now, record(bench.job), []), bench.now), Command(command.split(), 1) if command else None
+    )
 
 
 LAST = TrainingReport("/d", 20, 21)
@@ -70,18 +72,18 @@ OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not 
     ],
 )
 def test_the_lines_name_the_step_the_loss_and_the_command(reports: list[Report], step: int, loss: str) -> None:
-    expected = [f"the newest saved state is step {step} in /d", loss, f"{GOES_ON}: seamark run t.py"]
+    expected = [f"the newest saved state is step {step} in /d", loss, "to resume, run: seamark run t.py"]
     assert lines_of(stopping([*begins(), *reports]), "seamark run t.py") == expected
 
 
 def test_each_training_counts_its_own_steps() -> None:
     bench = stopping([*begins("/a"), runs(90), SaveReport("/a", 100), *begins("/b", -1), runs(100), runs(2), ends(3)])
-    assert lines_of(bench)[1:] == ["3 finished steps of /b are lost", GOES_ON]
+    assert lines_of(bench)[1:] == ["3 finished steps of /b are lost", "to resume, run the job's command again"]
 
 
 def test_a_training_without_a_directory_loses_all_steps() -> None:
     lines = lines_of(stopping([TrainingReport(""), ends(7)]))
-    assert lines == [NOTHING_KNOWN, "7 finished steps are lost: the run has no checkpoint directory"]
+    assert lines == [NO_KNOWN_STEP, "7 finished steps are lost: the run has no checkpoint directory"]
 
 
 def test_a_job_without_steps_says_nothing() -> None:
@@ -91,7 +93,7 @@ def test_a_job_without_steps_says_nothing() -> None:
 def test_a_success_that_has_removed_its_directory_has_lost_nothing() -> None:
     bench = stopping([*begins(), SaveReport("/d", -1, found=True), ends(30)])
     bench.job.outcome = "SUCCEEDED"
-    assert lines_of(bench) == ["Seamark keeps no saved state of this job"]
+    assert lines_of(bench) == [NO_KEPT_STATE]
 
 
 def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:
@@ -104,7 +106,7 @@ def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:
 
 def test_the_last_save_is_shown_until_it_is_complete() -> None:
     bench = stopping([*begins(), LAST])
-    assert progress_line(status(bench.job, 0.0), "").plain.endswith("saves step 20 to /d; Ctrl-C skips the wait")
+    assert progress_line(status(bench.job, 0.0), "").plain.endswith("is saving step 20 to /d; Ctrl-C skips the wait")
     tell(bench, [SaveReport("/d", 20)])
     assert status(bench.job, 0.0).sentence == "stops the workers"
 

@@ -8,18 +8,19 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import ErrorReport
+from seamark.protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import with_half_batch
-from seamarkd.common.last_lines import GOES_ON, LESS_MEMORY
+from seamarkd.common.last_lines import LESS_MEMORY, for_older_commands
 from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_smaller_batch
+from seamarkd.coordinator.model.saves import GOES_ON
 
 REPORT = ErrorReport("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB", 40, as_parent="/my runs/a")
-SAVED = f"the newest saved state is step 40\n{GOES_ON}"
+SAVED = [Note("the newest saved state is step 40"), GOES_ON]
 
 
-def added(report: ErrorReport, lines: str = SAVED, generation: int = 3) -> str:
+def added(report: ErrorReport, lines: list[Note] = SAVED, generation: int = 3) -> str:
     errors = RestoreErrors().after(report, 3, "").after(ErrorReport("KeyError: 1", 40), 3, "")
-    return with_smaller_batch(lines, errors, generation).removeprefix(lines).strip()
+    return for_older_commands(with_smaller_batch(lines, errors, generation)[len(lines) :])
 
 
 @pytest.mark.parametrize("exception", [REPORT.exception, "torch.AcceleratorError: CUDA error: out of memory"])
@@ -37,7 +38,7 @@ def test_no_advice_is_given_if_it_would_not_help() -> None:
     assert not added(replace(REPORT, exception="MemoryError"))
     assert not added(replace(REPORT, is_after_loop=True))
     assert not added(replace(REPORT, as_parent=""))
-    assert not added(REPORT, lines="no step has been saved")
+    assert not added(REPORT, lines=[Note("no step has been saved")])
     assert not added(REPORT, generation=4)
 
 

@@ -20,7 +20,8 @@ from seamark.protocol.messages import (
 from seamarkd.common.timeline import outcome
 from seamarkd.coordinator.measures import measure
 from seamarkd.coordinator.model.accounts import OPEN, STEPS_INTERVAL
-from seamarkd.coordinator.model.job import record, status
+from seamarkd.coordinator.model.job import record
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.protection import LATE_AFTER, NO_COPIES, NO_ROOM, STILL_AFTER
 from seamarkd.views.failures import describe, what_followed
 from seamarkd.views.protection import describe_protection, warnings
@@ -165,7 +166,7 @@ def test_a_kill_that_no_lighthouse_has_published_is_an_incident_with_the_time_of
         job.first_step(step=60, repeated_steps=1, state_source="memory", pause=50.0)
     (incident,) = job.job.incidents.incidents
     assert describe(incident.failures[0]) == "rank 1 on n0 lost: killed by SIGKILL"
-    assert what_followed(incident, has_ended_job=False) == ["all processes were restarted"]
+    assert what_followed(incident) == ["all processes were restarted"]
     assert dict(outcome(incident)) == {
         "state": "step 60 from the host's memory, 1 step repeated",
         "pause": "50.0 s from the last step to the next one",

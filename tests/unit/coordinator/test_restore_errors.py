@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import ErrorReport
+from seamark.protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import command_line, with_options
-from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.restore_errors import RestoreErrors, Suspicion, why_no_restart, with_cures
+from seamarkd.coordinator.model.saves import GOES_ON
 
 CLOSED = "ValueError: I/O operation on closed file 7"
 
@@ -60,9 +60,10 @@ def test_only_a_repeated_exception_of_a_restore_ends_the_job(generations: list[l
 
 def test_the_cure_keeps_what_the_job_already_leaves_out() -> None:
     suspicion = Suspicion(replace(restored(45), variables=("files['a b']",)), 2, is_repeated=True, left_out="outputs")
-    saved, cure, *_ = with_cures(f"step 45 is saved\n{GOES_ON}", suspicion).splitlines()
-    assert saved == "step 45 is saved"
-    assert shlex.split(cure.partition(RUN_WITH)[2]) == ["--env", "SEAMARK_LEAVE_OUT=outputs,files['a b']"]
+    saved, cure, *_ = with_cures([Note("step 45 is saved"), GOES_ON], suspicion)
+    assert saved.text == "step 45 is saved"
+    assert cure.options == ("--env", "SEAMARK_LEAVE_OUT=outputs,files['a b']")
+    assert shlex.split(cure.text.partition(RUN_WITH)[2]) == list(cure.options), "older commands read them there"
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,8 @@ from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.measures import measure
 from seamarkd.coordinator.model.checks import CHECKS_KEPT, MOST_LOSSES
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord, record, restored, status
+from seamarkd.coordinator.model.job import JobRecord, record, restored
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.views.checks import notes_of
 from seamarkd.views.protection import warnings
 from support.coordinator_bench import Bench

@@ -29,7 +29,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.cli.run.progress import Returns
-from seamarkd.coordinator.model.job import status
+from seamarkd.coordinator.model.job_status import status
 from support.coordinator_bench import STORE, Bench, lost_node, restarted
 
 

@@ -19,7 +19,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.model.job import status
+from seamarkd.coordinator.model.job_status import status
 from support.coordinator_bench import STORE, Bench
 
 

@@ -24,7 +24,7 @@ from seamark.protocol.messages import (
     WorkerRegistered,
 )
 from seamarkd.common.last_lines import GOES_ON
-from seamarkd.coordinator.model.job import status
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.outages import Outage, pause_before_try
 from support.coordinator_bench import Bench
 

@@ -17,7 +17,7 @@ from seamark.protocol.messages import (
     NodeStatus,
 )
 from seamarkd.cli.show.status import as_data
-from seamarkd.common.jobs import NO_PROGRESS
+from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.views.status import Finding, assess, without_suite
 from support.events import replica_lost
 from support.statuses import coordinator, drawn, job, lighthouse, member, replicas
@@ -108,8 +108,13 @@ def test_an_agent_that_is_too_old_for_the_lighthouse_is_named() -> None:
         (coordinator(job(state="FAILED", alive=0)), lighthouse(), 0, ""),
         (coordinator(job(alive=1)), lighthouse(), 1, "job j runs with 1 of 2 ranks"),
         (coordinator(job(sentence=f"{NO_PROGRESS}: why")), lighthouse(), 1, "job j makes no progress: why"),
-        (coordinator(job(state="PENDING", sentence="no slots")), lighthouse(), 1, "waits for free slots: no slots"),
-        (coordinator(job(state="PENDING", sentence="waits for 1 node")), lighthouse(), 1, "job j waits for 1 node"),
+        (coordinator(job(state="PENDING", sentence="no slots")), lighthouse(), 1, "job j is pending: no slots"),
+        (
+            coordinator(job(state="PENDING", sentence="waits for 1 node")),
+            lighthouse(),
+            1,
+            "is pending: waits for 1 node",
+        ),
         (coordinator(trouble="the disk is full"), lighthouse(), 1, "the coordinator: the disk is full"),
         (coordinator(), lighthouse(sentence="many nodes are silent"), 1, "the lighthouse: many nodes"),
         (coordinator(), lighthouse(verdict="frozen"), 1, "node n: frozen"),

@@ -6,9 +6,21 @@ import random
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Cause, Failure, FailureEvent, Incident, Member, QuorumEvent, Snapshot
+from seamark.protocol.messages import (
+    ALL_RESTARTED,
+    IS_RUNNING,
+    UNDECIDED,
+    Cause,
+    Failure,
+    FailureEvent,
+    Incident,
+    Member,
+    QuorumEvent,
+    Snapshot,
+)
 from seamarkd.common.detectors import MISSED_HEARTBEATS
 from seamarkd.web.recent_faults import EXPLAINED, KEPT, RecentFaults
+from support.statuses import job
 
 OFFSET = 1_000.0
 
@@ -27,23 +39,24 @@ def answered(sequence: int, restarts: int = 1) -> QuorumEvent:
     return QuorumEvent("j", "ranks", 1, sequence, 1, 0, 1, restarts, members, sequence + 0.25, 0, [])
 
 
-def shown(faults: RecentFaults) -> list[tuple[int, float | None, float | None]]:
-    return [(fault.failure.rank, fault.at, fault.back_after) for fault in faults.newest_first()]
+def shown(faults: RecentFaults) -> list[tuple[int, float | None]]:
+    return [(fault.failure.rank, fault.at) for fault in faults.newest_first()]
 
 
-def test_a_fault_is_shown_at_once_and_later_how_long_it_took() -> None:
-    faults = RecentFaults()
-    assert not faults.add(failed(1, 3), OFFSET)
-    assert shown(faults) == [(3, 1_001.0, None)]
+def test_a_fault_is_shown_at_once_and_asked_for_again_when_the_coordinator_has_decided() -> None:
+    faults, event = RecentFaults(), failed(1, 3, "exit")
+    assert not faults.add(event, OFFSET)
     assert not faults.add(answered(2), OFFSET)
-    assert shown(faults) == [(3, 1_001.0, 1.25)]
-
-
-def test_a_later_job_of_the_same_name_does_not_count_as_a_recovery() -> None:
-    faults = RecentFaults()
-    faults.add(failed(1, 3), OFFSET)
-    faults.add(answered(2, restarts=0), OFFSET)
-    assert shown(faults) == [(3, 1_001.0, None)]
+    (fault,) = faults.to_explain()
+    assert (fault.at, fault.outcome) == (1_001.0, UNDECIDED), "a quorum says nothing about the outcome"
+    faults.observe([replace(job("j"), activity=IS_RUNNING)])
+    fault.asked = True
+    faults.observe([replace(job("j"), activity=IS_RUNNING)])
+    assert faults.to_explain() == []
+    faults.observe([replace(job("j"), activity=IS_RUNNING, outcomes={ALL_RESTARTED: 1})])
+    assert faults.to_explain() == [fault]
+    faults.explain("j", [Incident(1, "ranks", 0, [event.failure], [], -1, -1.0, [], {}, {}, [], outcome=ALL_RESTARTED)])
+    assert (fault.outcome, faults.to_explain()) == (ALL_RESTARTED, [])
 
 
 def test_ranks_that_join_or_leave_a_node_that_drains_are_no_faults() -> None:
@@ -52,12 +65,12 @@ def test_ranks_that_join_or_leave_a_node_that_drains_are_no_faults() -> None:
     faults.add(failed(2, 3, "node", detector="drain"), OFFSET)
     assert shown(faults) == []
     faults.add(failed(3, 3, "node", detector=MISSED_HEARTBEATS), OFFSET)
-    assert [rank for rank, _, _ in shown(faults)] == [3]
+    assert [rank for rank, _ in shown(faults)] == [3]
 
 
 def test_events_arrive_in_any_order_with_snapshots_between_them() -> None:
     events = [failed(1, 1), answered(2), failed(3, 2), failed(4, 3), answered(5), failed(6, 4)]
-    expected = [(4, 1_006.0, None), (3, 1_004.0, 1.25), (2, 1_003.0, 2.25), (1, 1_001.0, 1.25)]
+    expected = [(4, 1_006.0), (3, 1_004.0), (2, 1_003.0), (1, 1_001.0)]
     for seed in range(200):
         chance = random.Random(seed)
         faults = RecentFaults()
@@ -84,15 +97,15 @@ def test_a_missed_event_is_noticed_and_a_restarted_lighthouse_counts_again() -> 
     assert faults.add(failed(2, 1), OFFSET)
     assert not faults.add(failed(1, 7, epoch=2), OFFSET)
     assert not faults.add(failed(9, 5, epoch=1), OFFSET), "a late event of the former lighthouse"
-    assert {rank for rank, _, _ in shown(faults)} == {1, 7}
+    assert {rank for rank, _ in shown(faults)} == {1, 7}
 
 
 def test_faults_get_their_time_when_the_clock_is_known() -> None:
     faults = RecentFaults()
     faults.add(failed(1, 1), None)
-    assert shown(faults) == [(1, None, None)]
+    assert shown(faults) == [(1, None)]
     faults.date(OFFSET)
-    assert shown(faults) == [(1, 1_001.0, None)]
+    assert shown(faults) == [(1, 1_001.0)]
 
 
 def test_the_signal_of_a_death_comes_from_the_incident() -> None:
@@ -101,7 +114,7 @@ def test_the_signal_of_a_death_comes_from_the_incident() -> None:
     faults.add(event, OFFSET)
     (vague,) = faults.to_explain()
     known = replace(event.failure, cause=Cause("signal", 9, "killed by SIGKILL"))
-    incidents = [Incident(1, "ranks", 0, [known], [], -1, -1.0, [], {}, {}, [])]
+    incidents = [Incident(1, "ranks", 0, [known], [], -1, -1.0, [], {}, {}, [], outcome=ALL_RESTARTED)]
     assert not faults.explain("other", incidents)
     assert faults.explain("j", incidents)
     assert not faults.explain("j", incidents), "nothing is new"

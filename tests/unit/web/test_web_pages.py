@@ -16,6 +16,9 @@ from starlette.requests import Request
 from seamark.protocol.messages import (
     DIFFERS,
     ELSEWHERE,
+    ENDED_THE_JOB,
+    REPLACED,
+    UNDECIDED,
     Cause,
     CheckSummary,
     CoordinatorStatus,
@@ -120,7 +123,7 @@ def test_what_is_wrong_comes_first_with_its_cause() -> None:
     waits = job("late", state="PENDING", alive=0, sentence="waits for 4 nodes with 8 free slots each")
     failed = job("broken", state="FAILED", result="ValueError: no data\nTraceback ...")
     short = job("short", alive=3, sentence="waits for rank 2")
-    fault = Fault("short", failure(), NOW, 0.084)
+    fault = Fault("short", failure(), NOW, REPLACED)
     view = overview(coordinator(job(), waits, failed, short), lighthouse(silent="gpu-02"), [fault])
     html = whole_page("overview.html", {"view": view})
     Balanced(html)
@@ -128,7 +131,7 @@ def test_what_is_wrong_comes_first_with_its_cause() -> None:
     assert "3 problems, 1 failed job 2 nodes" in said
     assert "job short runs with 3 of 4 ranks: waits for rank 2 Show the job" in said
     assert "job broken failed: ValueError: no data Show why" in said
-    assert "rank 2 on gpu-01 lost: killed by SIGKILL short : all ranks are together again" in said
+    assert "rank 2 on gpu-01 lost: killed by SIGKILL short : each lost rank was replaced" in said
     assert [line.name for line in view.jobs] == ["short", "late", "train", "broken"]
     assert view.nodes[0].name == "gpu-02"
 
@@ -163,12 +166,11 @@ def test_faults_of_an_earlier_job_of_the_same_name_are_not_shown() -> None:
     assert [line.text.split()[1] for line in shown] == ["1", "3", "4"]
 
 
-def test_the_fault_that_ended_a_job_was_not_overcome() -> None:
-    ended = job(state="FAILED", running_for=60.0)
-    status = replace(coordinator(ended), details={"train": JobDetails(submitted_at=NOW)})
-    faults = [Fault("train", failure(rank), NOW + at, 0.05) for rank, at in ((1, 59.99), (2, 30.0))]
-    shown = overview(status, lighthouse(), faults).faults
-    assert [line.outcome for line in shown] == ["the job has ended", "all ranks are together again"]
+def test_each_fault_has_the_outcome_of_its_incident() -> None:
+    outcomes = ENDED_THE_JOB, REPLACED, UNDECIDED
+    faults = [Fault("train", failure(rank), NOW - rank, outcome) for rank, outcome in enumerate(outcomes)]
+    shown = overview(coordinator(job()), lighthouse(), faults).faults
+    assert [line.outcome for line in shown] == ["this failure ended the job", "each lost rank was replaced", ""]
 
 
 def test_the_job_that_failed_last_is_shown_although_it_was_submitted_first() -> None:

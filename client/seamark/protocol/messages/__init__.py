@@ -8,6 +8,7 @@ from seamark.protocol.messages.answers import *
 from seamark.protocol.messages.base import *
 from seamark.protocol.messages.base import Message, by_number
 from seamark.protocol.messages.checks import *
+from seamark.protocol.messages.decisions import *
 from seamark.protocol.messages.events import *
 from seamark.protocol.messages.jobs import *
 from seamark.protocol.messages.logs import *

@@ -23,6 +23,7 @@ from seamark.protocol.messages.base import (
     Text,
 )
 from seamark.protocol.messages.checks import CheckSummary, ResumeCheck
+from seamark.protocol.messages.decisions import SavingStep
 from seamark.protocol.messages.events import Failure, GroupStatus
 from seamark.protocol.messages.jobs import JobSpec
 from seamark.protocol.messages.pace import Slowness
@@ -119,6 +120,17 @@ class JobStatus(Message, frozen=True):
     """The number of the latest incident after which a rank has completed a step."""
     coded_notes: list[Note] = []
     """Those of ``notes`` that have a code or suggest options."""
+    activity: Short = ""
+    """What the job does, as a code of ``decisions.py``. Coordinators up to 0.6.0 send neither it nor what follows."""
+    saving: SavingStep | None = None
+    outcomes: dict[Short, Count] = {}
+    """The number of the job's incidents by their outcome, without the undecided ones."""
+    end_code: Short = ""
+    """Why the job has ended, as a code of ``advice.py``."""
+    end_options: tuple[Given, ...] = ()
+    """The words that ``result`` suggests adding to the command."""
+    last_lines: list[Note] = []
+    """What an ended job has saved and lost, and how it goes on. ``saved`` has the same for older commands."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]
@@ -145,6 +157,8 @@ class StopJob(Message, frozen=True):
     no_save: bool = False
     interrupt: bool = False
     kill: bool = False
+    code: Short = ""
+    """The job's ``JobStatus.end_code``."""
 
 
 class SignalJob(Message, frozen=True):
@@ -215,6 +229,8 @@ class Incident(Part, frozen=True):
     """The Unix time at which the coordinator learned of ``last_step``."""
     longest_pause: Duration = 0.0
     """Seconds from ``last_step_date`` to the new processes' first step. Used if no rank knows its ``Stamps.pause``."""
+    outcome: Short = ""
+    """What the coordinator has decided, as a code of ``decisions.py``; empty in the releases up to 0.6.0."""
 
     def for_first_release(self) -> Self:
         """Returns a copy without the fields that release 0.1.0 refuses."""
@@ -227,6 +243,7 @@ class Incident(Part, frozen=True):
             last_step=-1,
             last_step_date=-1.0,
             longest_pause=0.0,
+            outcome="",
         )
 
 

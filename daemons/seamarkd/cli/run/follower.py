@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
 import secrets
-import shlex
 import signal
 import sys
 import time
@@ -21,14 +18,16 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
-from seamark._base.job_settings import SAVE_TIMEOUT, TRAINER_DIR
-from seamark._base.shortening import RUN_WITH, listed, without_whole_list
+from seamark._base.job_settings import SAVE_TIMEOUT
+from seamark._base.shell import seamark_command
+from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
-from seamark._objects import outages
 from seamark.protocol.codec import ProtocolError
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
+    IS_OTHERWISE_BUSY,
     SILENT_HOST,
+    STOPPED_AS_DIFFERENT,
     CoordinatorStatus,
     FollowJob,
     Incidents,
@@ -36,6 +35,7 @@ from seamark.protocol.messages import (
     JobSignalled,
     JobSpec,
     JobStatus,
+    Note,
     Refused,
     Resume,
     StatusRequest,
@@ -43,9 +43,9 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
-from seamarkd.cli.run.job_signals import CTRL_C, JobSignals, ctrl_c_interrupts
+from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
+from seamarkd.cli.run.job_signals import JobSignals, ctrl_c_interrupts
 from seamarkd.cli.run.launchers import PROGRAM
-from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import (
     SECONDS,
@@ -61,15 +61,16 @@ from seamarkd.cli.run.progress import (
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
-from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
-from seamarkd.common.last_lines import GOES_ON, LESS_MEMORY, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
+from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.common.older_releases import coded_status
 from seamarkd.common.worker_exits import exception_in
-from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
+from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.views.activity import ROUTINE, activity_of
 from seamarkd.views.checks import difference_of, notes_of
 from seamarkd.views.protection import warnings
-from seamarkd.views.text import styled, user_name
+from seamarkd.views.text import printable, styled, user_name
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -81,16 +82,13 @@ ANSWER_TIMEOUT = 10.0
 LAST_REQUEST_TIMEOUT = 2.0
 SUBMIT_TIMEOUT = 60.0
 """The submission timeout in seconds. Loading 10 million shards of a previous run takes the coordinator half of it."""
-REFUSED_AGAIN = f"--resume-(step|from)|{RUN_WITH}|can't be resharded"
 LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
-STOP_OPTION = "--stop-if-different"
 PIDS_SHOWN = 64
 MAX_ARGUMENTS_0_1_0 = 10_000
 """The max number of arguments that a 0.1.0 coordinator accepts. It drops a job with more, without replying."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "CANCELLED": INTERRUPTED}
 
 
 class Follower:
@@ -144,8 +142,8 @@ class Follower:
         self._shards = ShardProgress()
         self._continue_hint = ""
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
-        self._script_words = 0
-        """How many words at the end of the command line are the script and its arguments."""
+        self._command: Command | None = None
+        """The command line, if this command has submitted the job."""
         self._pids: dict[str, int] = {}
         """The last pid that was printed for each member."""
         self._warnings: set[str] = set()
@@ -176,7 +174,7 @@ class Follower:
         must add to resume unfinished shards, and are printed as a hint. ``host`` identifies this host if several hosts
         run the same command, in which case another host may already have submitted the job.
         """
-        self._script_words = len(spec.argv) - (spec.argv[0] == PROGRAM)
+        self._command = Command(sys.argv, len(spec.argv) - (spec.argv[0] == PROGRAM))
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
         self._signals.save_timeout, self._signals.interrupts = (
             SAVE_TIMEOUT.read_or_default(spec.env),
@@ -235,7 +233,7 @@ class Follower:
         self._signal_fd, signals = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
-            status = begin()
+            status = coded_status(begin())
             self._print(f"job {self._job}{note}")
             if self._console.is_terminal and not in_background():
                 self._live = _live_line(self._console)
@@ -266,7 +264,8 @@ class Follower:
 
     def _finish_output(self) -> None:
         if self._output is not None and (missing := self._output.finish(lambda: self._told_to_end)):
-            self._print(f"output of the ranks may be missing here ({listed(missing)}): seamark logs {self._job}")
+            command = seamark_command("logs", self._job)
+            self._print(f"output of the ranks may be missing here ({listed(missing)}): {command}")
 
     def _follow(self, status: JobStatus) -> JobStatus:
         heard_at = time.monotonic()
@@ -288,7 +287,7 @@ class Follower:
                     f"the coordinator was asked to stop {self._job} and has not answered for {ANSWER_TIMEOUT:g} s"
                 )
             if isinstance(message, JobStatus) and message.job == self._job:
-                status = message
+                status = coded_status(message)
             if isinstance(message, JobSignalled):
                 self._print(self._signals.answered(message))
             if isinstance(message, Incidents):
@@ -339,13 +338,13 @@ class Follower:
         """Updates the live line, and returns a line that stays on the screen if one is due."""
         shards = self._shards.text(status.running_for, status.datasets)
         if self._live is not None and self._live.is_started:
-            is_starting = status.state in ("PENDING", "STARTING") and status.sentence.startswith(ROUTINE)
+            is_starting = status.state in ("PENDING", "STARTING") and status.activity in ROUTINE
             brief = is_starting and not self._verbose
             self._live.update(of_job(status, "is starting") if brief else progress_line(status, shards), refresh=True)
         elif self._verbose or shards:
             # Repeating the line would break up a rank's progress bar, or the input at its prompt.
             is_busy = self._console.is_terminal and self._screen.unfinished
-            state = SECONDS.sub("", status.sentence)
+            state = SECONDS.sub("", activity_of(status))
             if state == self._printed and (is_busy or now - self._printed_at < PRINT_INTERVAL):
                 return None
             self._printed, self._printed_at = state, now
@@ -379,9 +378,11 @@ class Follower:
         if status.checks is None:
             return
         step = status.checks.continues_from
-        for difference in (inherited_difference(self.earlier_jobs(), step) if step else "", difference_of(status)):
-            if difference not in status.result:
-                self._print(styled((f"warning: {difference}", "yellow")))
+        inherited = inherited_difference(self.earlier_jobs(), step) if step else ""
+        # The result of a job that was stopped for its difference says the same.
+        own = "" if status.end_code == STOPPED_AS_DIFFERENT else difference_of(status)
+        for difference in filter(None, (inherited, own)):
+            self._print(styled((f"warning: {difference}", "yellow")))
 
     def _show_restart(self, status: JobStatus) -> None:
         """Prints why all workers were restarted, unless an earlier permanent line already gave the reason."""
@@ -412,24 +413,21 @@ class Follower:
         if status.notice != self._notice:
             self._notice = status.notice
             if status.notice and status.notice not in status.notes:
-                self._print(f"note: {status.notice}")
-                self._print_suggestion(status.notice)
-        for note in notes_of(status):
-            if note not in self._notes:
-                self._notes.add(note)
-                self._print(f"note: {without_whole_list(note)}")
-                self._print_suggestion(without_whole_list(note))
+                self._print_note(status, status.notice)
+        for text in notes_of(status):
+            if text not in self._notes:
+                self._notes.add(text)
+                self._print_note(status, text)
         if warning := self._restart_warning.take(status):
             self._print(styled((warning, "yellow")))
 
-    def _print_suggestion(self, text: str) -> None:
-        """Prints this command with the options that ``text`` suggests, if any."""
-        if self._continue_hint and RUN_WITH in text:
-            with contextlib.suppress(ValueError):  # a long text is cut off
-                options = shlex.split(text.rpartition(RUN_WITH)[2])
-                argv = with_half_batch(sys.argv, self._script_words) if text.startswith(LESS_MEMORY) else sys.argv
-                whole = command_line(with_options(argv, self._script_words, options))
-                self._print(whole and f"  {whole}")
+    def _print_note(self, status: JobStatus, text: str) -> None:
+        self._print(f"note: {without_whole_list(text)}")
+        self._print_suggestion(next((note for note in status.coded_notes if note.text == text), Note(text)))
+
+    def _print_suggestion(self, note: Note) -> None:
+        for line in suggestion(note, self._command):
+            self._print(line)
 
     def _print(self, text: str | Text) -> None:
         if text:
@@ -475,53 +473,20 @@ class Follower:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         self._repeat_differences(status)
         if status.incidents:
-            self._print(f"the cause and the cost of each restart: seamark why {status.job}")
+            self._print(f"the cause and the cost of each restart: {seamark_command('why', status.job)}")
         self._print(result if has_failed else "")
-        self._print_suggestion(status.result)
+        self._print_suggestion(Note(status.result, status.end_code, status.end_options))
         if status.unsaved not in self._notes and status.unsaved not in status.saved:
             self._print(status.unsaved)
-        # With an option that has stopped the job, the same command would stop again.
-        left_out = ["--from-scratch", *([STOP_OPTION] if f"{STOP_OPTION} has stopped" in status.result else [])]
-        command = command_line([word for word in sys.argv if word not in left_out]) if self._continue_hint else ""
-        lines = saved_lines(status, command, terminated=self._signals.terminated)
-        lines = [text for text in lines if self._verbose or self._has_checkpoint_dir or text != NOTHING_KEPT]
+        terminated = self._signals.terminated
+        may_look = self._verbose or self._has_checkpoint_dir
+        lines = saved_lines(status, self._command, terminated=terminated, says_if_none_is_kept=may_look)
         if good and len(lines) == 1:
-            result.append(f"; {lines.pop()}")
+            result.append(printable(f"; {lines.pop()}"))
         for text in lines:
-            if text.startswith(GOES_ON) and status.state == "ABORTED" and re.search(REFUSED_AGAIN, status.result):
-                continue  # The same command would be refused again.
             self._print(text)
-            self._print_suggestion(text)
-            if text.startswith(GOES_ON):
-                if STOP_OPTION in left_out:
-                    self._print(f"leave out {STOP_OPTION}, which would stop the job again")
-                if "--from-scratch" in sys.argv:
-                    self._print("leave out --from-scratch, which would delete that state")
-                # The same command is not enough for a script that names its directory by the time.
-                self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
         self._print(result if good else "")
-        if status.result.startswith(HOSTS_MISSING) or (has_failed and outages.UNREACHABLE in status.result):
-            return UNREACHABLE
-        if self._has_own_cluster and status.state == "CANCELLED" and CTRL_C not in status.result:
-            # The command of another host has got SIGTERM or a preemption notice.
-            return TERMINATED
-        # SIGTERM may have come after all ranks had completed.
-        return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
-
-
-def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[str]:
-    """Returns the closing lines that say which steps an ended job has saved, and how to resume it.
-
-    ``command`` is the command line to show in the resume hint, or an empty string to omit it.
-    """
-    if status.saved == NOTHING_KNOWN:
-        may_train = status.step > 0 or status.tracked or terminated
-        return [status.saved] if may_train and status.state != "SUCCEEDED" and not status.datasets else []
-    lines = status.saved.splitlines()
-    if status.datasets:
-        # A job with shards has already printed its own resume hint, which may include extra options.
-        return [line for line in lines if not line.startswith(GOES_ON)]
-    return [f"{line}: {command}" if command and line.startswith(GOES_ON) else line for line in lines]
+        return exit_code(status, terminated=terminated, has_own_cluster=self._has_own_cluster)
 
 
 def _live_line(console: Console) -> Live:
@@ -533,4 +498,4 @@ def _live_line(console: Console) -> Live:
 def without_coordinator(status: JobStatus) -> JobStatus:
     """Returns the last known status, changed to say that the coordinator is not responding."""
     ranks = "; the running ranks continue without it" if status.alive else ""
-    return replace(status, sentence=f"the coordinator does not answer{ranks}")
+    return replace(status, sentence=f"the coordinator does not answer{ranks}", activity=IS_OTHERWISE_BUSY, saving=None)

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from seamark.protocol.messages import DIFFERS, SILENT_HOST, Incident, JobStatus, ResumeCheck
+from seamark.protocol.messages import DIFFERS, IS_RUNNING, IS_SAVING, SILENT_HOST, Incident, JobStatus, ResumeCheck
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of, workers_called
-from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
+from seamarkd.common.jobs import ENDED, restarts_of, workers_called
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
+from seamarkd.views.activity import ROUTINE, activity_of, restarts_in_words
 from seamarkd.views.checks import counts_line, verdict_line
 from seamarkd.views.text import styled
 
@@ -38,19 +38,19 @@ class Events:
 
     def take(self, status: JobStatus, now: float) -> str:
         """Returns the text to print for this status, or an empty one."""
-        if (state := SECONDS.sub("", status.sentence)) != self._state:
+        if (state := SECONDS.sub("", activity_of(status))) != self._state:
             self._state, self._since, self._is_printed = state, now, state == self._event
-            if not self._is_printed and not state.startswith(SAVES):
+            if not self._is_printed and status.activity != IS_SAVING:
                 self._event = ""
-        if state == RUNS:
+        if status.activity == IS_RUNNING:
             # After a restart, the line of `Recoveries` says that the job runs again.
             has_waited = self._is_interrupted and status.incidents == self._incidents
             self._is_interrupted, self._incidents = False, status.incidents
             return "is running" if has_waited else ""
-        if self._is_printed or (state.startswith(ROUTINE) and now - self._since < SLOW):
+        if self._is_printed or (status.activity in ROUTINE and now - self._since < SLOW):
             return ""
         self._is_printed = self._is_interrupted = True
-        if not state.startswith(SAVES):
+        if status.activity != IS_SAVING:
             self._event = state
         return activity(status)
 
@@ -112,9 +112,12 @@ class Recoveries:
         last = self._last
         return last is not None and last.checks is not None and last.recovered > self.reported and not self._requests
 
-    def lost_time(self, restarts: int) -> str:
+    def lost_time(self, restarts: int, running_for: float = math.inf) -> str:
         """Describes the time that the job's ``restarts`` have lost. Returns an empty string if none of it is known."""
-        return f"lost {'at least ' if self._measured < restarts else ''}{in_words(self._lost)}" if self._lost else ""
+        # The time of the repeated steps is an estimate, which a slow phase of the job can make too high.
+        if not 0 < self._lost <= running_for:
+            return ""
+        return f"lost {'at least ' if self._measured < restarts else ''}{in_words(self._lost)}"
 
     def observe(self, status: JobStatus) -> None:
         """Records new restarts, and measures the average step time between restarts."""
@@ -126,7 +129,7 @@ class Recoveries:
             self._reported = status.incidents
         elif status.incidents != last.incidents or status.step < last.step:
             self._requests, self._first_step = 0, None
-        elif status.step > last.step and status.sentence == RUNS and not self.is_pending:
+        elif status.step > last.step and status.activity == IS_RUNNING and not self.is_pending:
             first = self._first_step = self._first_step or status
             if status.step > first.step:
                 self._step_seconds = (status.running_for - first.running_for) / (status.step - first.step)
@@ -238,14 +241,8 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
 
 def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
     """Describes how a job has ended, with its restarts, the time that they have lost, and the verdicts on them."""
-    # A restart with new processes may have replaced one rank, or all.
-    with_new = max(status.process_restarts, status.generation)
-    # No restart has followed the failure that ended the job.
-    count = max(status.incidents - (status.state in FAILED_STATES), status.restarts, with_new)
-    restarts = counted(count, "restart") if count else "no restart"
-    if status.restarts:
-        restarts += " in process" if status.restarts == count and not with_new else f", {status.restarts} in process"
-    facts = ", ".join(filter(None, (f"{status.running_for:.1f} s", restarts, recoveries.lost_time(count))))
+    lost = recoveries.lost_time(restarts_of(status), status.running_for)
+    facts = ", ".join(filter(None, (f"{status.running_for:.1f} s", restarts_in_words(status), lost)))
     if verdicts := counts_line(status.checks.counts) if status.checks else "":
         facts += f"; {verdicts}"
     state = status.state.lower(), "green" if status.state == "SUCCEEDED" else "red"
@@ -254,7 +251,7 @@ def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
 
 def activity(status: JobStatus) -> str:
     """Describes what the job is doing now."""
-    return f"{status.sentence}; Ctrl-C skips the wait" if is_saving(status) else status.sentence
+    return activity_of(status) + ("; Ctrl-C skips the wait" if is_saving(status) else "")
 
 
 def of_job(status: JobStatus, text: str) -> Text:
@@ -264,7 +261,7 @@ def of_job(status: JobStatus, text: str) -> Text:
 
 def is_saving(status: JobStatus) -> bool:
     """Whether the job is ending and waits for its emergency checkpoint. A draining host also writes one."""
-    return status.state == "STOPPING" and status.sentence.startswith(SAVES)
+    return status.state == "STOPPING" and status.activity == IS_SAVING
 
 
 def progress_line(status: JobStatus, shards: str) -> Text:

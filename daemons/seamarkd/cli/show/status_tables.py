@@ -15,7 +15,7 @@ from rich.text import Text
 
 from seamark._base.shortening import shortened
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import RUNS, restarts_of
+from seamarkd.common.jobs import restarts_of
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import (
     MEMBERS_SHOWN,
@@ -260,7 +260,7 @@ def _job(row: JobRow) -> Row:
 def _live_job(row: JobRow) -> Row:
     """Returns a job's row in the live view. A normally running job shows its snapshot and checkpoint status."""
     cells, bad = _job(row)
-    line = describe_protection(row.status) if row.sentence == RUNS else ""
+    line = describe_protection(row.status) if row.is_calm else ""
     return Row(cells | {"details": line or cells["details"]}, bad)
 
 

@@ -156,6 +156,7 @@ def _outcome(incident: Incident, history: History) -> dict[str, object]:
     checks = [check for check in history.checks if check.incident == incident.number]
     return {
         "number": incident.number,
+        "outcome": incident.outcome,
         "at": history.dates.get(incident.number, -1.0),
         "state_source": next(reversed(state_sources(incident)), ""),
         "step": restored_step(incident),

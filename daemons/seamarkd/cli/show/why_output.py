@@ -12,9 +12,10 @@ from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.show.history import History, Target
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import first_line
+from seamarkd.common.older_releases import with_outcomes
 from seamarkd.common.timeline import Segment, beginning, cost, on_one_clock, outcome, segments, total
 from seamarkd.views.checks import suspect_lines, verdict_line
-from seamarkd.views.failures import describe, first_check, further_failures, subject_of, what_followed
+from seamarkd.views.failures import describe, first_check, further_failures, has_phases, subject_of, what_followed
 from seamarkd.views.text import date_and_time, printable, styled
 
 BAR_WIDTH = 24
@@ -64,7 +65,9 @@ def show_past_jobs(console: Console, jobs: list[PastJob], *, are_all: bool) -> N
     """Prints how each job has ended, and its incidents. ``are_all`` is False if a later job follows."""
     for at, job in enumerate(jobs):
         is_last = are_all and all(later.run != job.run for later in jobs[at + 1 :])
-        history = History(job.summary(is_last=is_last), job.incidents, [], 0.0, job.dates, checks=job.checks)
+        history = History(
+            job.summary(is_last=is_last), with_outcomes(job.incidents), [], 0.0, job.dates, checks=job.checks
+        )
         show_incidents(console, job.name, history, every_rank=False, is_one_of_several=True)
         console.print()
 
@@ -114,9 +117,10 @@ def _show_incident(console: Console, incident: Incident, history: History, *, ev
     for other in incident.consequences:
         console.print(styled(f"   consequence: {subject_of(other)}: {first_line(other.cause.text)}"))
     facts = [f"{name}: {text}" for name, text in outcome(incident)]
-    if incident.next_iteration < 0:
-        has_ended_job = history.has_failed and incident.number == history.count
-        for line in (*what_followed(incident, has_ended_job=has_ended_job), *facts):
+    for line in what_followed(incident):
+        console.print(styled(f"   {line}"))
+    if not has_phases(incident):
+        for line in facts:
             console.print(styled(f"   {line}"))
         return
     rows = segments(incident)

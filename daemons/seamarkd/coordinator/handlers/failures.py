@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from seamark.protocol.messages import WorkerExited
+from seamark.protocol.messages import RANKS_FINISHED, WorkerExited
 from seamarkd.common.counts import counted
 from seamarkd.common.detectors import bad_step_in
 from seamarkd.common.hardware_signs import sign_in_exit
@@ -21,6 +21,7 @@ from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.fault_causes import first_cause, host_at_start, no_further
 from seamarkd.coordinator.model.job import (
     Job,
+    State,
     has_progressed,
     is_in_drill,
     job_health,
@@ -259,7 +260,10 @@ class Failures:
         match decide(event, health):
             case "succeed":
                 done = job.shards is None or job.shards.complete
-                return self._lifecycle.end(now, job, "SUCCEEDED" if done else "FAILED", success(job))
+                # The latest failure may be one from which the job has recovered.
+                job.log_tail = job.log_tail if done else job.failed_shard_lines
+                outcome: State = "SUCCEEDED" if done else "FAILED"
+                return self._lifecycle.end(now, job, outcome, success(job), code=RANKS_FINISHED)
             case "fail":
                 left = len(job.slots) - len(job.discarded)
                 ranks_are = "1 rank is" if left == 1 else f"{left} ranks are"

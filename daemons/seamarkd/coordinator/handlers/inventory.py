@@ -50,7 +50,8 @@ from seamarkd.coordinator.handlers.nodes import Nodes
 from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.gpus import uses_of
-from seamarkd.coordinator.model.job import Job, JobRecord, status
+from seamarkd.coordinator.model.job import Job, JobRecord
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.shards.records import SavedShards
 
 log = logging.getLogger(__name__)

@@ -20,6 +20,10 @@ from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
+    BUCKET_UNREACHABLE,
+    HOSTS_MISSING,
+    OTHER_END,
+    RANKS_FINISHED,
     Failure,
     JobEnded,
     PrepareJob,
@@ -31,6 +35,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.last_lines import IMPORTS, PREPARES, RUNS, STARTS, STOPS
 from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -60,15 +65,14 @@ from seamarkd.coordinator.model.job import (
 from seamarkd.coordinator.model.links import connected
 from seamarkd.coordinator.model.node_states import begins_fault
 from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.outcomes import at_restart, decisions
 from seamarkd.coordinator.model.placement import fill, place, waits_for
 from seamarkd.coordinator.model.policy import decide
-from seamarkd.coordinator.model.queue import free_in_turn, in_order
+from seamarkd.coordinator.model.queue import free_in_turn, in_order, waits_for_other_jobs
 from seamarkd.coordinator.model.spares import warm_first
 from seamarkd.runtime.unexpected import concerning
 
 log = logging.getLogger(__name__)
-
-STOPS = "stops the workers"
 
 Event = Literal[
     "placed",
@@ -152,7 +156,7 @@ class Lifecycle:
             waited = now - max(job.submitted_at, job.queued_since) if job.state == "PENDING" else 0.0
             usable = connected(list(free), cluster.links)
             if result := hosts.gives_up(waited, job.spec, usable, has_run=has_run):
-                return self.end(now, job, "FAILED", result)
+                return self.end(now, job, "FAILED", result, code=HOSTS_MISSING)
             missing = hosts.waits_for(now, job.spec, usable, has_run=has_run)
         slots = None if missing else place(job.spec, free, cluster.links, slots_by_node(job))
         if slots is not None and job.state == "PENDING":
@@ -160,11 +164,13 @@ class Lifecycle:
             slots = place(job.spec, in_turn, cluster.links)
             if slots is None:
                 job.sentence = f"waits in the queue behind {listed(earlier)}"
+                job.is_queued = True
                 return []
         before = set(slots_by_node(job))
         if slots is None:
             job.former_nodes |= before
             job.slots = []
+            job.is_queued = not missing and waits_for_other_jobs(cluster, job, free)
             agent_away = bool(job.user) and not cluster.serves(now, job.user)
             job.sentence = waits_for(
                 job.spec,
@@ -196,8 +202,7 @@ class Lifecycle:
         if job.store.port and job.store_node in nodes:
             return [*effects, *self._start_generation(now, job)]
         job.store, job.store_node = StoreAddress(), ""
-        imports = " (they import torch)" if "torch" in job.spec.preload else ""
-        job.sentence = f"starts the fork servers{imports} and the TCPStore"
+        job.sentence = IMPORTS if "torch" in job.spec.preload else PREPARES
         job.request = cluster.next_request()
         prepare = [effect for node in nodes for effect in self.prepare(job, node)]
         return [*effects, persist(job), *prepare, *cluster.notify_followers(job)]
@@ -230,10 +235,10 @@ class Lifecycle:
         released = self._shards.release_all(now, job)
         if job.generation >= 0:
             self._close_incident(now, job)
+            self._cluster.decide(job, at_restart(job))
             # The first quorum of the previous generation may have been answered and its event lost with the host.
             job.iteration = max(job.iteration, 0)
         job.generation += 1
-        self._cluster.counts.process_restarts += job.generation > 0
         for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
             members.clear()
         job.outage_errors.clear()
@@ -244,7 +249,7 @@ class Lifecycle:
         job.progress.began(now, run_of(job, 0))
         job.started_placement = 0
         job.waiting_since = -1.0
-        job.sentence = "starts the workers"
+        job.sentence = STARTS
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
     def run_if_all_started(self, job: Job) -> list[Effect]:
@@ -264,7 +269,7 @@ class Lifecycle:
             return []
         job.started_placement = job.placement
         change_state(job, "all-started", f"all {len(job.slots)} workers run" if job.slots[1:] else "its worker runs")
-        job.sentence = "runs" if len(job.slots) >= job.most_ranks else job.sentence
+        job.sentence = RUNS if len(job.slots) >= job.most_ranks else job.sentence
         return [persist(job)]
 
     def use_free_slots(self, now: float) -> list[Effect]:
@@ -341,9 +346,18 @@ class Lifecycle:
             job.next_store_node, job.store, job.store_node = "", StoreAddress(), ""
         return self._stop_workers(now, job, final=job.new_keepers)
 
-    def end(self, now: float, job: Job, outcome: State, result: str) -> list[Effect]:
-        """Stops all workers and ends the job with this outcome. ``result`` is a sentence for the user."""
+    def end(
+        self, now: float, job: Job, outcome: State, result: str, *, code: str = OTHER_END, options: tuple[str, ...] = ()
+    ) -> list[Effect]:
+        """Stops all workers and ends the job with this outcome.
+
+        ``result`` is a sentence for the user, ``code`` says the same to programs, and ``options`` are the words that
+        the sentence suggests adding to the command.
+        """
         job.outcome, job.result, job.ended_at = outcome, with_findings(job, result), now
+        is_bucket = outcome == "FAILED" and code == OTHER_END and job.bucket_failed_in == job.generation >= 0
+        job.end_code = BUCKET_UNREACHABLE if is_bucket else code
+        job.end_options = options
         job.sentence = STOPS
         change_state(job, "end", result)
         return self._stop_workers(now, job, final=True)
@@ -368,6 +382,8 @@ class Lifecycle:
         cluster = self._cluster
         job.request = cluster.next_request()
         job.roster_request = 0
+        if job.end_code != RANKS_FINISHED:
+            job.incidents.reopen()
         job.stop_deadline = now + (_grace(job) or TIME_TO_FINISH_FILES) + NODE_SILENT
         nodes = {slot.node for slot in job.slots}
         job.nodes_to_stop = {node for node in nodes if self._may_answer(now, node)}
@@ -449,7 +465,9 @@ class Lifecycle:
             return []  # a node has repeated its answer during the pause
         if _is_ended_by_outage(now, job):
             return self._wait_for_outage(now, job)
-        if self._close_incident(now, job):
+        is_closed_now = self._close_incident(now, job)
+        # The fault of an incident that was opened again is counted already.
+        if is_closed_now and all(fault.incident != job.incidents.count for fault in job.progress.faults):
             count_fault(now, job)
             if hangs_with_its_job(cause := job.incidents.incidents[-1].failures[0]):
                 # Only now it is known which rank the others had waited for.
@@ -510,6 +528,8 @@ class Lifecycle:
         """
         cause = root_cause(now, job, job.interruption) if job.interruption is not None else None
         job.interruption, incidents = None, job.incidents
+        if cause is not None:
+            incidents.reopen()
         is_missing = not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation)
         # A lighthouse may end after it has published the error of a peer, and before the loss that has caused it.
         needs_cause = is_missing or (incidents.lacks_its_cause and cause is not None and cause.kind == "lost")
@@ -543,6 +563,10 @@ class Lifecycle:
         }
         change_state(job, endings[job.outcome], job.result)
         self._cluster.counts.endings[job.outcome] += 1
+        if job.outcome == "FAILED" and job.failed and job.end_code != RANKS_FINISHED and not job.incidents.undecided:
+            # The agent's report has ended the job before the lighthouse has published the failure.
+            self._add_failure(now, job, root_cause(now, job, cause_of_restart(now, job, job.result)))
+        self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
         job.copying_since = now if job.books else -1.0
         job.sentence = job.result
         if is_awaited(job.spec, job.drill):
@@ -557,6 +581,7 @@ class Lifecycle:
         if job.slots and all(slot.member in job.finished for slot in job.slots):
             good = job.shards is None or job.shards.complete
             job.outcome, job.result, job.ended_at = "SUCCEEDED" if good else "FAILED", success(job), now
+            job.end_code = RANKS_FINISHED
             return self._ended(now, job)
         job.outcome = "FAILED"
         self._close_incident(now, job)

@@ -11,6 +11,9 @@ import math
 from seamark._base.shortening import without_full_stop
 from seamark.protocol.messages import (
     RANKS,
+    RANKS_FINISHED,
+    REPAIRED,
+    REPLACED,
     Acknowledged,
     CompletedEvent,
     Event,
@@ -36,6 +39,7 @@ from seamarkd.common.detectors import (
 )
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE, first_line
+from seamarkd.common.last_lines import COMPLETED, RUNS
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -52,6 +56,7 @@ from seamarkd.coordinator.model.interruptions import as_event, causes_in_process
 from seamarkd.coordinator.model.job import Job, is_in_drill, run_of, slots_by_node
 from seamarkd.coordinator.model.links import explained
 from seamarkd.coordinator.model.node_states import begins_fault
+from seamarkd.coordinator.model.outcomes import decisions
 from seamarkd.coordinator.model.restart_limits import Fault
 
 SAME_FAULTS_SHOWN = 3
@@ -169,7 +174,7 @@ class LighthouseEvents:
         for event in sorted(events, key=lambda event: event.sequence):
             iteration = event.failure.iteration if isinstance(event, FailureEvent) else event.iteration - 1
             of_a_node = isinstance(event, FailureEvent) and event.failure.cause.kind == "node"
-            if iteration >= job.iteration or of_a_node:
+            if iteration >= _last_answered(job) or of_a_node:
                 effects += self._event(now, job, event)
         return effects
 
@@ -194,7 +199,7 @@ class LighthouseEvents:
                 return self._quorum(now, job, event)
             case CompletedEvent():
                 job.completed = True
-                job.sentence = "all ranks completed"
+                job.sentence = COMPLETED
         return []
 
     def _failure(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
@@ -264,8 +269,13 @@ class LighthouseEvents:
         return self._failures.loop_hangs(now, job, why)
 
     def _quorum(self, now: float, job: Job, event: QuorumEvent) -> list[Effect]:
-        if event.generation != job.generation or event.iteration <= job.iteration:
+        if event.generation != job.generation or event.iteration <= _last_answered(job):
             return []
+        if job.state in ("RESTARTING", "STOPPING") and job.end_code != RANKS_FINISHED:
+            # The ranks have come together while they are being stopped. That ends no incident.
+            job.iteration = event.iteration
+            job.restarts = max(job.restarts, event.restarts)
+            return [persist(job)]
         if has_incident := job.incidents.answered(event):
             self._fault_is_over(now, job)
         in_process = event.restarts - job.restarts
@@ -276,6 +286,8 @@ class LighthouseEvents:
         for _ in range(min(in_process - has_incident, MOST_MISSED)):
             for cause in causes_in_process(now, job):
                 if self._cluster.add_failure(now, job, as_event(job, cause), alone=True):
+                    outcome = REPLACED if cause.kind == "lost" else REPAIRED
+                    self._cluster.decide(job, [(one, outcome) for one in job.incidents.undecided[-1:]])
                     break
         job.iteration = event.iteration
         job.iteration_started_at = now
@@ -286,11 +298,9 @@ class LighthouseEvents:
         if ending := self._failures.if_no_further(now, job):
             return ending
         # The lighthouse's count begins again if it is lost together with all ranks.
-        restarts = max(event.restarts, job.restarts + (has_incident and event.iteration > 0))
-        again, job.restarts = restarts > job.restarts, restarts
-        self._cluster.counts.function_restarts += again
-        if job.state != "RESTARTING":
-            job.sentence = "runs"
+        job.restarts = max(event.restarts, job.restarts + (has_incident and event.iteration > 0))
+        self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
+        job.sentence = RUNS
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _fault_is_over(self, now: float, job: Job) -> None:
@@ -324,7 +334,7 @@ class LighthouseEvents:
                 job.waiting_since = -1.0
                 if job.waiting_reason and job.sentence == job.waiting_reason and job.state == "RUNNING":
                     # A restarted lighthouse has heard from all ranks, and they go on without a new quorum.
-                    job.sentence = "runs" if len(job.processes) == len(job.slots) else UNHEARD
+                    job.sentence = RUNS if len(job.processes) == len(job.slots) else UNHEARD
                     effects += self._cluster.notify_followers(job)
                 job.waiting_reason = ""
                 continue
@@ -347,6 +357,15 @@ class LighthouseEvents:
         job.next_store_node = job.store_node
         job.store_missing_since = -1.0
         return self._failures.charged_restart(now, job, why)
+
+
+def _last_answered(job: Job) -> int:
+    """Returns the iteration of the latest quorum that was handled.
+
+    The report of a slow exit may have told the next iteration already, while its incident still waits for the quorum.
+    """
+    is_ahead = job.incidents.is_open and job.incidents.unanswered == job.iteration - 1 >= 0
+    return job.iteration - 1 if is_ahead else job.iteration
 
 
 def _is_unannounced(job: Job) -> bool:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
+from itertools import takewhile
 
 from seamark.protocol.messages import (
     Cause,
@@ -32,10 +34,12 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.model.cluster import Node
 from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.fault_causes import LINES_SHOWN
 from seamarkd.coordinator.model.job import Job
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.records import SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun, highest_id, may_change, resumed_datasets
+from seamarkd.coordinator.shards.retry import GiveUp, Quarantine
 from seamarkd.coordinator.shards.service import Answer, JobShards
 
 DECISION_LIMIT = 1_000
@@ -192,14 +196,16 @@ class ShardRequests:
             completed=report.completed,
             text=report.hang or "\n".join(report.log_tail),
         )
-        return self.lost(now, job, [report.incarnation], evidence)
+        with _keeping_lines_of_a_failed_shard(job, report.log_tail):
+            return self.lost(now, job, [report.incarnation], evidence)
 
     def faulted(self, now: float, job: Job, incarnation: str, cause: Cause) -> list[Effect]:
         """Fails the current shard of a worker that restarts in process because of its own fault."""
         if job.shards is None or cause.communication or cause.kind not in OWN_FAULTS:
             return []
         evidence = Evidence(text=cause.text, timed_out=cause.kind != "exception")
-        return self._send(job, self.of(job).failed(now, incarnation, evidence))
+        with _keeping_lines_of_a_failed_shard(job, cause.text.splitlines()[-LINES_SHOWN:]):
+            return self._send(job, self.of(job).failed(now, incarnation, evidence))
 
     def lost(self, now: float, job: Job, incarnations: Iterable[str], evidence: Evidence | None) -> list[Effect]:
         """Ends the leases of exited workers. ``evidence`` is None if they were stopped on purpose."""
@@ -252,6 +258,18 @@ class ShardRequests:
             if node is not None:
                 effects.append(Send(node.route, answer.message))
         return effects
+
+
+@contextmanager
+def _keeping_lines_of_a_failed_shard(job: Job, lines: list[str]) -> Iterator[None]:
+    """Keeps the log ``lines`` of a failure for the end of the job, if handling that failure gives up a shard."""
+    decisions = job.shards.decisions if job.shards is not None else ()
+    known = decisions[-1].number if decisions else -1
+    yield
+    new = takewhile(lambda decision: decision.number != known, reversed(decisions))
+    actions = {decision.action for decision in new}
+    if GiveUp.__name__ in actions or (Quarantine.__name__ in actions and not job.failed_shard_lines):
+        job.failed_shard_lines = lines
 
 
 def _nodes_with_workers(job: Job) -> frozenset[str]:

@@ -13,6 +13,7 @@ from seamark.protocol.codec import UnsendableError, encode
 from seamark.protocol.messages import JobImports, KeepWarm, WarmOrder, WarmReport
 from seamarkd.common.counts import counted
 from seamarkd.common.effects import Send
+from seamarkd.common.last_lines import RUNS
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.gpus import GpuUses, gpus_for
@@ -84,7 +85,7 @@ class Spares:
                 effects.append(Send(route, WarmOrder(job_name, "give-up")))
         for job_name in self._staying.pop(name, []):
             if not node.draining and job_name in cluster.jobs and cluster.jobs[job_name].state == "RUNNING":
-                cluster.jobs[job_name].sentence = "runs"
+                cluster.jobs[job_name].sentence = RUNS
                 effects += cluster.notify_followers(cluster.jobs[job_name])
         if report.staying:
             self._staying[name] = report.staying

@@ -36,6 +36,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
+from seamarkd.common.older_releases import coded_stop
 from seamarkd.common.worker_exits import preemption_grace
 from seamarkd.coordinator.handlers.job_details import details_of_all
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
@@ -44,7 +45,8 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_
 from seamarkd.coordinator.model.cluster import STOP_GRACE, SUSPENDED, Cluster, Node
 from seamarkd.coordinator.model.effects import DeleteJob, Effect, LoadPreviousRun, persist
 from seamarkd.coordinator.model.gpus import GpuUses
-from seamarkd.coordinator.model.job import Job, members, status
+from seamarkd.coordinator.model.job import Job, members
+from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.placement import beyond_a_guest, larger_than, refusal
 from seamarkd.coordinator.model.restart_limits import RestartBudget
 from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
@@ -216,7 +218,8 @@ class UserRequests:
         A repeated request can only kill the workers or skip the emergency checkpoint, and does not extend the deadline.
         """
         ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
-        effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}")
+        code = request.code or coded_stop(request.reason)
+        effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}", code=code)
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
         if effects and grace:
             job.stop_deadline += grace - STOP_GRACE
@@ -252,8 +255,9 @@ def _listed(job: JobStatus, room: int) -> JobStatus:
     difference = job.checks and job.checks.difference and job.checks.difference.verdict.text
     limits = {note: room if note == difference else room // len(job.notes) for note in job.notes}
     notes = [shortened(note, limit) for note, limit in limits.items() if job.state not in ENDED]
+    coded = [replace(note, text=shortened(note.text, limits[note.text])) for note in job.coded_notes if notes]
     checks = job.checks and _listed_checks(job.checks, room)
-    return replace(job, log_tail=[], notes=notes, saved="", checks=checks, **texts)
+    return replace(job, log_tail=[], notes=notes, saved="", coded_notes=coded, last_lines=[], checks=checks, **texts)
 
 
 def _listed_checks(checks: CheckSummary, room: int) -> CheckSummary:

@@ -6,6 +6,7 @@ All handlers share this. It makes no decision about a job: see ``handlers/lifecy
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import get_args, get_type_hints
 
 from msgspec import Struct, field
@@ -13,7 +14,11 @@ from msgspec.structs import replace
 
 from seamark._base.environment import COMMAND
 from seamark.protocol.messages import (
+    CONTINUED_WITHOUT,
+    INCIDENT_OUTCOMES,
     OUTCOMES,
+    REPAIRED,
+    REPLACED,
     Cause,
     Failure,
     FailureEvent,
@@ -30,11 +35,12 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause, repeated_steps
 from seamarkd.coordinator.model.accounting import is_fault
 from seamarkd.coordinator.model.drill import with_stage
-from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
+from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse, persist
 from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.model.job import Job, as_drill, slot_index, slots_by_node
 from seamarkd.coordinator.model.links import Link
 from seamarkd.coordinator.model.node_states import NO_FAULTS
+from seamarkd.coordinator.model.outcomes import decisions
 from seamarkd.coordinator.model.quarantine import Trial
 from seamarkd.metrics.reading import Histogram
 
@@ -65,7 +71,7 @@ class Counts:
     def __init__(self) -> None:
         self.faults = dict.fromkeys(FAULTS, 0)
         self.function_restarts = 0
-        self.process_restarts = 0
+        self.outcomes = dict.fromkeys(INCIDENT_OUTCOMES, 0)
         self.repeated_steps = 0
         self.verdicts = dict.fromkeys(OUTCOMES, 0)
         self.endings = dict.fromkeys(ENDINGS, 0)
@@ -83,6 +89,12 @@ class Counts:
 
     def _is_fault(self, failure: Failure) -> bool:
         return failure.cause.kind in self.faults and not follows_from_peer(failure.cause) and not is_planned(failure)
+
+    def decided(self, incident: Incident, outcome: str) -> None:
+        """Counts the outcome of an incident, and whether the ranks that were left have begun their function again."""
+        self.outcomes[outcome] += 1
+        is_answered = incident.next_iteration > 0 and outcome in (REPLACED, CONTINUED_WITHOUT)
+        self.function_restarts += outcome == REPAIRED or is_answered
 
     def recovered(self, incident: Incident) -> None:
         """Counts the pause and the repeated steps of a fault after which all ranks compute again."""
@@ -269,6 +281,20 @@ class Cluster:
         job.incident_dates.setdefault(job.incidents.count, now + self.unix_offset)
         job.incident_dates.pop(job.incidents.incidents[0].number - 1, None)
         return True
+
+    def decide(self, job: Job, outcomes: Iterable[tuple[Incident, str]]) -> bool:
+        """Records and counts the outcomes of incidents. Returns whether there were any."""
+        decided = list(outcomes)
+        for incident, outcome in decided:
+            job.incidents.decide(incident.number, outcome)
+            self.counts.decided(incident, outcome)
+        return bool(decided)
+
+    def settle_incidents(self, now: float, job: Job) -> list[Effect]:
+        """Records the outcomes that follow from the job's present state; see ``outcomes.py``."""
+        if not self.decide(job, decisions(job, now + self.unix_offset)):
+            return []
+        return [persist(job), *self.notify_followers(job)]
 
     def to_node(self, node: str, message: Message) -> list[Effect]:
         """Sends a message to one node, if it is known."""

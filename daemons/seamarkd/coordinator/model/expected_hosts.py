@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
-from seamarkd.common.jobs import HOSTS_MISSING
+from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.config.rendezvous import Rendezvous, node_name
 
 
@@ -39,7 +39,7 @@ class ExpectedHosts(Struct):
         if len(nodes) >= spec.min_nodes or waited < self._timeout(has_run):
             return ""
         return (
-            f"{HOSTS_MISSING} within {self._timeout(has_run):g} s: {self._who(spec, nodes)}. Read the output of the "
+            f"{TOO_FEW_HOSTS} within {self._timeout(has_run):g} s: {self._who(spec, nodes)}. Read the output of the "
             "other hosts, or allow more time with --rdzv-conf join_timeout=SECONDS"
         )
 

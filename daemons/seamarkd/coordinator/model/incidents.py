@@ -7,13 +7,16 @@ Timelines say when each worker was told, had aborted and was back. Pure: all tim
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Mapping
+from itertools import takewhile
 from typing import Any
 
 from msgspec.structs import replace
 
 from seamark.protocol.messages import (
+    ENDED_THE_JOB,
+    UNDECIDED,
     Failure,
     FailureEvent,
     Incident,
@@ -62,10 +65,17 @@ class IncidentLog:
     """The incidents of one job, oldest first.
 
     Their ``stamps`` change in place, because a copy for each rank's report would take quadratic time.
+
+    Args:
+        incidents: the latest incidents from an earlier coordinator.
+        outcomes: the number of all its incidents by their outcome, if it has told that.
     """
 
-    def __init__(self, incidents: list[Incident] | None = None) -> None:
+    def __init__(self, incidents: list[Incident] | None = None, outcomes: Mapping[str, int] | None = None) -> None:
         self.incidents = incidents or []
+        self.outcomes = Counter(outcomes or (one.outcome for one in self.incidents if one.outcome != UNDECIDED))
+        """The number of all incidents by their outcome, also of those that are not kept."""
+        self._undecided = [one.number for one in self.incidents if one.outcome == UNDECIDED]
         last = self.incidents[-1] if self.incidents else None
         self._open = last is not None and last.next_iteration < 0 and not last.closed
         self._exits: OrderedDict[str, WorkerExited] = OrderedDict()
@@ -98,6 +108,25 @@ class IncidentLog:
     def is_open(self) -> bool:
         """Whether neither a quorum nor a restart of all workers has followed the latest failure yet."""
         return self._open
+
+    @property
+    def undecided(self) -> list[Incident]:
+        """The incidents without an outcome, oldest first."""
+        if not self._undecided:
+            return []
+        latest = takewhile(lambda one: one.number >= self._undecided[0], reversed(self.incidents))
+        return [one for one in latest if one.outcome == UNDECIDED][::-1]
+
+    def decide(self, number: int, outcome: str) -> None:
+        """Records the outcome of an undecided incident. Only one that has ended the job takes further failures."""
+        self._undecided.remove(number)
+        self.outcomes[outcome] += 1
+        position = next(at for at in reversed(range(len(self.incidents))) if self.incidents[at].number == number)
+        decided = replace(self.incidents[position], outcome=outcome)
+        if self._open and number == self.count and outcome != ENDED_THE_JOB:
+            self._open = False
+            decided = replace(decided, closed=True)
+        self._change(position, decided)
 
     @property
     def lacks_its_cause(self) -> bool:
@@ -184,6 +213,7 @@ class IncidentLog:
             return True
         self._open = not alone
         self._note(self.count + 1)
+        self._undecided = [*self._undecided[1 - KEPT :], self.count + 1]
         self.incidents.append(
             Incident(
                 number=self.count + 1,
@@ -198,6 +228,7 @@ class IncidentLog:
                 started=started,
                 log_tail=exited.log_tail if exited else [],
                 closed=alone,
+                outcome=UNDECIDED,
             )
         )
         del self.incidents[:-KEPT]
@@ -233,6 +264,17 @@ class IncidentLog:
         ended = replace(self.incidents[-1], closed=True, ended_generation=generation)
         self._change(-1, replace(ended, last_step=step, last_step_date=date))
         return True
+
+    def reopen(self) -> None:
+        """Opens the latest incident again if it has no outcome, because all workers are stopped after it.
+
+        Whatever the ranks report while they are stopped belongs to it, even if they had come together for a moment.
+        """
+        last = self.incidents[-1] if self.incidents else None
+        if self._open or last is None or last.outcome != UNDECIDED or last.ended_generation >= 0:
+            return
+        self._open = True
+        self._change(-1, replace(last, next_iteration=-1, quorum_at=-1.0, members=[], stamps={}, closed=False))
 
     def stood_still(self, seconds: float) -> None:
         """Records how long the ranks were stalled before the latest incident, if its cause was detected late."""

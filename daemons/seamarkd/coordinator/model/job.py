@@ -1,4 +1,4 @@
-"""A job: its state in memory, its record in the database, and its status for users."""
+"""A job: its state in memory, and its record in the database."""
 
 from __future__ import annotations
 
@@ -16,10 +16,8 @@ from seamark.protocol.messages import (
     Failure,
     Incident,
     JobSpec,
-    JobStatus,
     MemberStatus,
     Note,
-    Protection,
     Slot,
     StepLoss,
     StoreAddress,
@@ -31,8 +29,9 @@ from seamark.protocol.messages import (
 from seamarkd.common.counts import counted
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import HostClock
-from seamarkd.common.jobs import ENDED, NO_PROGRESS
-from seamarkd.common.last_lines import GOES_ON
+from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.common.last_lines import SUBMITTED
+from seamarkd.common.older_releases import coded_result, with_outcomes
 from seamarkd.coordinator.model.checks import JobChecks
 from seamarkd.coordinator.model.drill import Drill
 from seamarkd.coordinator.model.incidents import IncidentLog
@@ -42,8 +41,8 @@ from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.protection import JobProtection
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
-from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_cures, with_smaller_batch
-from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, present_disk, saving, unsaved
+from seamarkd.coordinator.model.restore_errors import RestoreErrors
+from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings
 from seamarkd.coordinator.model.slot_index import SlotIndex
 from seamarkd.coordinator.model.waits import JobWaits
 from seamarkd.coordinator.shards.service import JobShards
@@ -51,17 +50,9 @@ from seamarkd.coordinator.shards.service import JobShards
 State = Literal[
     "PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING", "SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
 ]
-FRUITLESS_SHOWN = 3
-"""Number of restarts without a step in between after which the status line reports them."""
-FRUITLESS_WINDOW = 300.0
-"""The window, in seconds, within which restarts count towards ``FRUITLESS_SHOWN``."""
-STEP_REPORTED = 2.0
-"""Seconds within which the agents report a step. A restart that is more recent may have followed one."""
-WAITING_LONG = 10.0
-"""Seconds of waiting for a quorum after which the status line reports a lack of progress."""
 NOT_ENDED = -1.0
 """``ended_at`` of a job that has not ended. A job that ended before the host booted has another negative time."""
-_RECORD_ONLY = ("spent", "copied_at", "unconfirmed", "clock")
+_RECORD_ONLY = ("spent", "outcomes", "copied_at", "unconfirmed", "clock")
 """Fields of ``JobRecord`` that ``Job`` does not have."""
 _SETS = ("finished", "discarded", "failed", "former_nodes")
 """Fields that are sets in ``Job`` and lists in ``JobRecord``."""
@@ -147,6 +138,11 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     losses: list[StepLoss] = []
     restore_errors: RestoreErrors = RestoreErrors()
     coded_notes: list[Note] = []
+    end_code: str = ""
+    end_options: tuple[str, ...] = ()
+    outcomes: dict[str, int] = {}
+    """The number of all incidents by their outcome."""
+    failed_shard_lines: list[str] = []
 
 
 class Process(Struct):
@@ -189,9 +185,15 @@ class Job(Struct):
     restarts: int = 0
     process_restarts: int = 0
     result: str = ""
+    end_code: str = ""
+    """Why the job ends, as a code of ``advice.py`` or ``decisions.py``."""
+    end_options: tuple[str, ...] = ()
+    """The words that ``result`` suggests adding to the command."""
     provisional_result: str = ""
     """Set when no restart is left: the job ends with this result, unless its nodes find a new checkpoint."""
-    sentence: str = "waits for nodes"
+    sentence: str = SUBMITTED
+    is_queued: bool = False
+    """Whether a pending job waits only for the slots of other jobs."""
     notice: str = ""
     notes: list[str] = field(default_factory=list)
     """Warnings and other notes about the job for the user; see ``notes.py``."""
@@ -322,6 +324,8 @@ class Job(Struct):
     generation_started_at: float = 0.0
     iteration_started_at: float = 0.0
     log_tail: list[str] = field(default_factory=list)
+    failed_shard_lines: list[str] = field(default_factory=list)
+    """The log lines of the latest failure after which a shard was given up."""
     incidents: IncidentLog = field(default_factory=IncidentLog)
     followers: dict[bytes, float] = field(default_factory=dict)
     ended_at: float = NOT_ENDED
@@ -380,7 +384,7 @@ def slot_of(job: Job, member: str) -> Slot | None:
 def record(job: Job) -> JobRecord:
     """The job's present state for the database."""
     kept = {name: _copy(getattr(job, name)) for name in JobRecord.__struct_fields__ if name not in _RECORD_ONLY}
-    return JobRecord(**kept, spent=job.budget.spent.copy())
+    return JobRecord(**kept, spent=job.budget.spent.copy(), outcomes=dict(job.incidents.outcomes))
 
 
 def _copy(value: Any) -> Any:
@@ -412,7 +416,12 @@ def restored(now: float, record: JobRecord, incidents: list[Incident]) -> Job:
         kept["ended_at"] = max(0.0, _of_this_boot(now, record.ended_at))
         kept["submitted_at"] = kept["ended_at"] - (record.ended_at - record.submitted_at)
     budget = RestartBudget(record.spec.max_restarts, (min(at, now) for at in record.spent))
-    job = Job(**kept, budget=budget, sentence=record.result, incidents=IncidentLog(incidents))
+    log = IncidentLog(with_outcomes(incidents, has_failed=record.state in FAILED_STATES), record.outcomes)
+    job = Job(**kept, budget=budget, sentence=record.result, incidents=log)
+    if record.result and not record.end_code:
+        ending = coded_result(record.state if record.state in ENDED else record.outcome, record.result)
+        job.end_code = ending.code
+        job.end_options = ending.options
     job.generation_started_at = now
     if job.state == "PENDING" and job.generation >= 0:
         job.queued_since = now  # it has run, and the record does not say until when
@@ -431,106 +440,6 @@ def _of_this_boot(now: float, at: float) -> float:
     order.
     """
     return at if at <= now else now - 1.0 / (1.0 + math.log1p(at - now))
-
-
-def status(job: Job, now: float, request: int = 0) -> JobStatus:
-    """The job's status for users."""
-    alive = [process for process in job.processes.values() if process.alive]
-    ended = job.state in ENDED and job.copying_since < 0
-    until = now if job.ended_at == NOT_ENDED else job.ended_at
-    # The commands of earlier releases know no verdicts, and show a difference as a note.
-    notes = [*job.notes, *([difference.verdict.text] if (difference := job.checks.difference) else [])]
-    return JobStatus(
-        request=request,
-        job=job.spec.name,
-        state="STOPPING" if job.copying_since >= 0 else job.state,
-        generation=max(job.generation, 0),
-        iteration=job.iteration,
-        alive=len(alive),
-        world_size=len(job.slots),
-        restarts=job.restarts,
-        process_restarts=job.process_restarts,
-        step=highest_step(job),
-        pids={member: process.pid for member, process in job.processes.items() if process.alive},
-        sentence=_sentence(job, now),
-        # The commands of earlier releases know no notes, and get the latest one here.
-        notice="; ".join(filter(None, (job.notice, job.shared_gpus))) or "".join(notes[-1:]),
-        result=job.result if ended else "",
-        log_tail=job.log_tail if ended else [],
-        incidents=job.incidents.count,
-        running_for=max(0.0, until - job.submitted_at),
-        datasets=job.datasets if job.state in ENDED else dataset_status(job),
-        notes=notes,
-        unsaved=unsaved(job.disks),
-        saved=_last_lines(job) if ended else "",
-        tracked=job.tracked,
-        protection=protection(job, now),
-        slowness=job.pace.slowness if job.state == "RUNNING" else None,
-        still_for=still_for(job, now),
-        restarted_because=job.restarted_because,
-        is_command=COMMAND in job.spec.env,
-        wait=job.waits.shown if job.state in ("STARTING", "RUNNING") else None,
-        checks=job.checks.summary() if job.tracked or job.checks.kept else None,
-        recovered=job.incidents.last_recovered,
-        coded_notes=job.coded_notes,
-    )
-
-
-def still_for(job: Job, now: float) -> float:
-    """Returns the seconds for which the job has been stalled; see ``JobStatus.still_for``.
-
-    Returns 0 if no steps are expected: independent ranks may wait for shards, and finished ranks make no steps.
-    """
-    expects_steps = job.state == "RUNNING" and not (job.finished or job.completed or job.spec.independent)
-    return job.protection.still_for(now) if expects_steps else 0.0
-
-
-def protection(job: Job, now: float) -> Protection | None:
-    """Summarizes the job's snapshots, checkpoints and warm spare; None if the job has not started or has ended."""
-    if job.state in ENDED or job.generation < 0:
-        return None
-    spare = max(job.warm, key=lambda node: job.warm[node] == "ready", default="")
-    found = job.protection.summary(now, present_disk(job.disks, job.trainings))
-    # Ranks that restart in process may keep a newer state than any snapshot.
-    repeats = -1 if job.wrapped else found.repeats
-    found = replace(found, directory=next(reversed(job.trainings), ""))
-    return replace(found, repeats=repeats, spare=spare, is_spare_warm=job.warm.get(spare) == "ready")
-
-
-def _last_lines(job: Job) -> str:
-    if job.earlier_state and not job.disks and job.state != "SUCCEEDED":
-        return f"the state of an earlier job stays in {job.earlier_state}\n{GOES_ON}"
-    # The checkpoint of a tracked job is a snapshot in memory.
-    checkpoint = 0 if job.tracked else job.checkpoint
-    lines = last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
-    if job.state != "FAILED":
-        return lines
-    if suspicion := job.restore_errors.repeated_in(job.generation):
-        return with_cures(lines, suspicion)
-    return with_smaller_batch(lines, job.restore_errors, job.generation)
-
-
-def _sentence(job: Job, now: float) -> str:
-    if job.copying_since >= 0:
-        return f"copies its records to {job.books}"
-    # A host that was cut off saves an old step, which says nothing about a job that has gone on without it.
-    oldest = job.last_step if job.state == "RUNNING" else 0
-    if job.state in ("RUNNING", "STOPPING") and (last_save := saving(job.disks, job.trainings, oldest)):
-        return last_save
-    if job.state != "RUNNING":
-        return job.sentence
-    # Some ranks may wait while others still work.
-    waits = now - max(job.waiting_since, job.last_step_at) if job.waiting_since >= 0 else 0.0
-    if waits >= WAITING_LONG:
-        return f"{NO_PROGRESS}: its ranks have waited for {waits:.0f} s: {job.sentence}"
-    since = max(job.last_step_at, now - FRUITLESS_WINDOW)
-    restarts = [fault.at for fault in job.progress.faults if fault.at >= since]
-    fruitless = sum(now - at >= STEP_REPORTED for at in restarts) >= FRUITLESS_SHOWN
-    if fruitless and job.last_step_at > 0.0:
-        return f"{NO_PROGRESS}: {len(restarts)} restarts without a step: {job.sentence}"
-    if fruitless:
-        return f"{len(restarts)} restarts; its steps are not known, because it has not called ping(): {job.sentence}"
-    return job.sentence
 
 
 def dataset_status(job: Job) -> list[DatasetStatus]:
@@ -558,7 +467,9 @@ def members(job: Job) -> list[MemberStatus]:
 
 def highest_step(job: Job) -> int:
     """Returns the highest step of any rank. During a restart and after the job ends, the last report is used."""
-    return max([job.last_step, *job.step.values()])
+    # Pings are counted from the start of each process, so they may be far behind the step of a resumed script.
+    saved = 0 if job.commits_steps or job.tracked else job.checkpoint
+    return max([job.last_step, saved, *job.step.values()])
 
 
 def has_progressed(job: Job) -> bool:
@@ -701,4 +612,6 @@ KILLED = "its seamark run was killed"
 
 def over(record: JobRecord, now: float) -> JobRecord:
     """The record of a standalone job whose coordinator does not run: if the job had not ended, it has failed."""
-    return record if record.state in ENDED else replace(record, state="FAILED", result=KILLED, ended_at=now)
+    if record.state in ENDED:
+        return record
+    return replace(record, state="FAILED", result=KILLED, ended_at=now)

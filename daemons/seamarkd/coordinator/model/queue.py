@@ -33,3 +33,9 @@ def free_in_turn(cluster: Cluster, now: float, job: Job, free: dict[str, int]) -
             free = {name: count for name, count in free.items() if name not in held}
             earlier.append(other.spec.name)
     return free, earlier
+
+
+def waits_for_other_jobs(cluster: Cluster, job: Job, free: dict[str, int]) -> bool:
+    """Whether a job that has not run yet could start on the nodes of ``free``, if no other job used them."""
+    sizes = {name: cluster.nodes[name].slots for name in free}
+    return job.generation < 0 and place(job.spec, sizes, cluster.links) is not None

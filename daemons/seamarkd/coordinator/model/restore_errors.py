@@ -11,15 +11,16 @@ A job that ends for lack of GPU memory gets a cure too, because the same command
 from __future__ import annotations
 
 import re
-import shlex
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.job_settings import LEAVE_OUT
+from seamark._base.shell import shell_command
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import Cause, ErrorReport
-from seamarkd.common.last_lines import GOES_ON, LESS_MEMORY
+from seamark.protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
+from seamarkd.common.last_lines import LESS_MEMORY
+from seamarkd.coordinator.model.saves import GOES_ON
 from seamarkd.coordinator.model.script_errors import comes_again
 
 KEPT = 16
@@ -105,30 +106,37 @@ def why_no_restart(suspicion: Suspicion | None) -> str:
     )
 
 
-def with_smaller_batch(last_lines: str, errors: RestoreErrors, generation: int) -> str:
+def with_smaller_batch(lines: list[Note], errors: RestoreErrors, generation: int) -> list[Note]:
     """Returns a failed job's closing lines with the way to go on, if its last workers have run out of GPU memory."""
     report, seen_in = errors.out_of_memory or (None, -1)
-    if report is None or seen_in != generation or report.is_after_loop or GOES_ON not in last_lines.splitlines():
-        return last_lines
+    if report is None or seen_in != generation or report.is_after_loop or GOES_ON not in lines:
+        return lines
     if report.as_parent:
-        return f"{last_lines}\n{LESS_MEMORY}. After that{RUN_WITH}--resume-from {shlex.quote(report.as_parent)}"
-    return last_lines if report.is_auto_resumed else f"{last_lines}\n{LESS_MEMORY} before that"
+        advice = _with_options(f"{LESS_MEMORY}. After that", "--resume-from", report.as_parent)
+        return [*lines, replace(advice, code=SMALLER_BATCH)]
+    return lines if report.is_auto_resumed else [*lines, Note(f"{LESS_MEMORY} before that", SMALLER_BATCH)]
 
 
-def with_cures(last_lines: str, suspicion: Suspicion) -> str:
+def with_cures(lines: list[Note], suspicion: Suspicion) -> list[Note]:
     """Returns a failed job's closing lines with the commands that avoid the exception."""
-    report, lines = suspicion.first, last_lines.splitlines()
+    report = suspicion.first
     if report.is_earlier_end_known:
-        lines = [line for line in lines if not line.startswith(GOES_ON)]
+        cures = [line for line in lines if line.code not in (RESUME, RESUME_IF_LOADED)]
     else:
-        lines.append("if the run did not have this error before it was saved, the restore may cause it:")
+        cures = [*lines, Note("if the run did not have this error before it was saved, the restore may cause it:")]
     if report.variables:
         names = ",".join(filter(None, [suspicion.left_out, *report.variables]))
-        option = shlex.quote(f"{LEAVE_OUT}={names}")
-        lines.append(f"to resume without the saved value of {', '.join(report.variables)}{RUN_WITH}--env {option}")
-    lines.append("to go back to an earlier checkpoint, add --resume-step N; seamark checkpoints list shows the steps")
+        purpose = f"to resume without the saved value of {', '.join(report.variables)}"
+        cures.append(_with_options(purpose, "--env", f"{LEAVE_OUT}={names}"))
+    cures.append(
+        Note("to go back to an earlier checkpoint, add --resume-step N; seamark checkpoints list shows the steps")
+    )
     if report.is_auto_resumed:
-        lines.append(f"to delete the saved state and start again{RUN_WITH}--from-scratch")
+        cures.append(_with_options("to delete the saved state and start again", "--from-scratch"))
     else:
-        lines.append("to start again, move the directory of seamark.track away")
-    return "\n".join(lines)
+        cures.append(Note("to start again, move the directory of seamark.track away"))
+    return cures
+
+
+def _with_options(purpose: str, *options: str) -> Note:
+    return Note(f"{purpose}{RUN_WITH}{shell_command(options)}", options=options)

@@ -8,8 +8,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened, without_full_stop
-from seamark.protocol.messages import JobProgress, SaveReport, TrainingReport
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, SAVES
+from seamark.protocol.messages import (
+    NO_KEPT_STATE,
+    NO_KNOWN_STEP,
+    RESUME,
+    RESUME_IF_LOADED,
+    JobProgress,
+    Note,
+    SaveReport,
+    SavingStep,
+    TrainingReport,
+)
 from seamarkd.coordinator.model.notes import LONGEST_NOTE
 
 DIRECTORIES_KEPT = 32
@@ -20,6 +29,9 @@ INCOMPLETE_KEPT = 8
 OUTAGES_NOTED = 5
 """Maximum number of save outages noted. A nearly full disk may fail every other save, crowding out other notes."""
 RECOVERED = "saves work again"
+NOTHING_KNOWN = Note("", NO_KNOWN_STEP)
+GOES_ON = Note("", RESUME)
+"""Closing lines that are only a code. The command has the words."""
 
 
 class Disk(Struct, frozen=True):
@@ -133,47 +145,47 @@ def outage_note(notes: list[str], before: str, report: SaveReport, now: str) -> 
     return now or f"{RECOVERED}: step {report.step} is in {report.directory}"
 
 
-def newest_saved(disks: Mapping[str, Disk], checkpoint: int) -> str:
+def newest_saved(disks: Mapping[str, Disk], checkpoint: int) -> Note:
     """Describes the newest saved state. ``checkpoint`` is the newest step that the script reported as saved, or 0."""
     named = [f"step {disk.step} in {name}" for name, disk in disks.items() if name and disk.step >= 0]
     if named:
-        return f"the newest saved state is {listed(reversed(named), DIRECTORIES_NAMED)}"
+        return Note(f"the newest saved state is {listed(reversed(named), DIRECTORIES_NAMED)}")
     # `checkpoint` also counts states in a host's memory, but their ranks have sent reports.
     step = max(disk.step for disk in disks.values()) if disks else checkpoint or -1
     if step >= 0:
-        return f"the newest saved state is step {step}"
-    return "no step has been saved" if disks else NOTHING_KNOWN
+        return Note(f"the newest saved state is step {step}")
+    return Note("no step has been saved") if disks else NOTHING_KNOWN
 
 
-def saving(disks: Disks, trainings: Trainings, since: int = 0) -> str:
-    """Describes an emergency checkpoint in progress for step ``since`` or later; empty if there is none."""
+def saving(disks: Disks, trainings: Trainings, since: int = 0) -> SavingStep | None:
+    """Returns the emergency checkpoint in progress for step ``since`` or later, if there is one."""
     for name, training in trainings.items():
         if training.is_open and training.last_save >= max(since, disks.get(name, Disk()).step + 1):
-            return f"{SAVES} {training.last_save} to {name}"
-    return ""
+            return SavingStep(training.last_save, name)
+    return None
 
 
-def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> str:
+def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> list[Note]:
     """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume."""
     saved = {name for name, disk in disks.items() if disk.step >= 0}
     if has_succeeded and not saved and (disks or trainings):
-        return NOTHING_KEPT
+        return [Note("", NO_KEPT_STATE)]
     # A framework may have written checkpoints that no rank reports.
     lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
     if has_succeeded and not unsaved(disks):
-        return lines[0]
+        return lines
     # Nothing is known of a directory that the ranks have not yet looked into.
     known = {name: disks[name] if name else Disk() for name in trainings if not name or name in disks}
     own = saved & (known.keys() - {""})
     # A framework or the script may count the steps of its checkpoints in another way.
     unless = ", unless another checkpoint has them" if saved - own else ""
     losses = [_loss(name, trainings[name], disk, unless, is_named=len(known) > 1) for name, disk in known.items()]
-    lines += [*filter(None, losses)][-DIRECTORIES_NAMED:]
+    lines += [Note(loss) for loss in losses if loss][-DIRECTORIES_NAMED:]
     if own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
-        lines.append("no finished step is lost")
+        lines.append(Note("no finished step is lost"))
     if saved and not has_succeeded:
-        lines.append(GOES_ON if own else f"{GOES_ON}, if the script loads that state")
-    return "\n".join(lines)
+        lines.append(GOES_ON if own else Note("", RESUME_IF_LOADED))
+    return lines
 
 
 def _loss(name: str, training: Training, disk: Disk, unless: str, *, is_named: bool) -> str:

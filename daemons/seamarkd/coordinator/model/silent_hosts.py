@@ -12,7 +12,8 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from seamarkd.common.host_timeout import timeout_in
-from seamarkd.coordinator.model.job import Job, job_health, protection, slots_by_node
+from seamarkd.coordinator.model.job import Job, job_health, slots_by_node
+from seamarkd.coordinator.model.job_status import protection
 from seamarkd.coordinator.model.policy import decide
 from seamarkd.coordinator.model.protection import NO_ROOM
 

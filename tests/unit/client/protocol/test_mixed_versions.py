@@ -71,6 +71,8 @@ NEW = {
         "WorkersStopped.unknown",
     ),
     *("JobStatus.checks", "JobStatus.recovered", "Incidents.checks", "CheckSummary", "ResumeCheck"),
+    *("JobStatus.activity", "JobStatus.saving", "JobStatus.outcomes", "JobStatus.end_code", "JobStatus.end_options"),
+    *("JobStatus.last_lines", "SavingStep", "Incident.outcome", "StopJob.code"),
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),

@@ -27,7 +27,8 @@ from seamarkd.config.slots import AMD_VARIABLES, CUDA_VARIABLE
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import ToLighthouse
 from seamarkd.coordinator.model.gpus import CURE, choose, leaves_the_choice
-from seamarkd.coordinator.model.job import JobRecord, record, status
+from seamarkd.coordinator.model.job import JobRecord, record
+from seamarkd.coordinator.model.job_status import status
 from support import copied_jobs
 from support.job_specs import job_spec
 from support.restored_head import Head, sent

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from seamark.protocol.messages import (
+    REPLACED,
     Cause,
     Failure,
     FailureEvent,
@@ -148,6 +149,7 @@ def test_each_rank_that_is_restarted_alone_has_its_own_incident_and_cost(early: 
         (1, [0], {}),
         (2, [1], {"j/1": 1.25}),
     ]
+    log.decide(2, REPLACED)
     console = Console(record=True, width=200, file=io.StringIO())
     show_incidents(console, "j", History("runs", log.incidents, [], 0.0), every_rank=False)
     text = console.export_text()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark.protocol.messages import SaveReport
+from seamarkd.common.last_lines import for_older_commands
 from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
 from seamarkd.coordinator.model.saves import (
     DIRECTORIES_KEPT,
@@ -47,7 +48,7 @@ def half(step: int, part: int, attempt: str = "a", error: str = "") -> SaveRepor
     ],
 )
 def test_the_status_names_the_newest_step_on_the_disk(reports: list[SaveReport], checkpoint: int, ending: str) -> None:
-    assert newest_saved(after(*reports)[0], checkpoint).endswith(ending)
+    assert for_older_commands([newest_saved(after(*reports)[0], checkpoint)]).endswith(ending)
 
 
 def test_only_a_complete_save_in_the_same_directory_ends_a_failure() -> None:

@@ -1,0 +1,119 @@
+"""The closing lines and the exit code of ``seamark run``, from the codes of a job that has ended. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from seamark.protocol import messages
+from seamark.protocol.messages import JobStatus, Note
+from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options
+from seamarkd.exit_codes import ABORTED, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
+
+FROM_SCRATCH = "--from-scratch"
+STOP_IF_DIFFERENT = "--stop-if-different"
+NO_KNOWN_STEP = "Seamark knows of no saved step; the script may have checkpoints of its own"
+NO_KEPT_STATE = "no checkpoint of this job is kept"
+MAY_PASS = (messages.BUCKET_UNREACHABLE, messages.HOSTS_MISSING)
+"""The ends after which a scheduler should try the same command again."""
+EXIT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "CANCELLED": INTERRUPTED}
+
+
+@dataclass(frozen=True)
+class Command:
+    """The command line that has submitted a job, whose last ``script_words`` are the script and its arguments."""
+
+    argv: Sequence[str]
+    script_words: int
+
+    def has(self, flag: str) -> bool:
+        """Whether Seamark has this flag. The script may have one of the same name."""
+        return flag in self.argv[: self._script_at]
+
+    def without(self, flags: Sequence[str]) -> str:
+        """Returns the line without these flags of Seamark; empty if it should not be shown."""
+        own = [word for word in self.argv[: self._script_at] if word not in flags]
+        return command_line([*own, *self.argv[self._script_at :]])
+
+    def as_suggested(self, note: Note) -> str:
+        """Returns the line with the options that ``note`` suggests; empty if there are none."""
+        if not note.options:
+            return ""
+        argv = with_half_batch(self.argv, self.script_words) if note.code == messages.SMALLER_BATCH else self.argv
+        return command_line(with_options(argv, self.script_words, note.options))
+
+    @property
+    def _script_at(self) -> int:
+        return len(self.argv) - self.script_words
+
+
+def suggestion(note: Note, command: Command | None) -> list[str]:
+    """Returns the indented command line that follows ``note``, if it suggests one."""
+    line = command.as_suggested(note) if command else ""
+    return [f"  {line}"] if line else []
+
+
+def saved_lines(
+    status: JobStatus, command: Command | None, *, terminated: bool = False, says_if_none_is_kept: bool = True
+) -> list[str]:
+    """Returns the lines that say which steps an ended job has saved, and how it goes on.
+
+    Args:
+        status: the job's last status.
+        command: None if another command has submitted the job.
+        terminated: whether this command has received SIGTERM.
+        says_if_none_is_kept: whether the user may look for a checkpoint of a job that has succeeded.
+    """
+    lines = []
+    for note in status.last_lines:
+        match note.code:
+            case messages.NO_KNOWN_STEP:
+                may_train = status.step > 0 or status.tracked or terminated or len(status.last_lines) > 1
+                if may_train and status.state != "SUCCEEDED" and not status.datasets:
+                    lines.append(NO_KNOWN_STEP)
+            case messages.NO_KEPT_STATE:
+                if says_if_none_is_kept:
+                    lines.append(NO_KEPT_STATE)
+            case messages.RESUME | messages.RESUME_IF_LOADED:
+                lines += _how_to_resume(status, note, command)
+            case _:
+                lines += [note.text, *suggestion(note, command)]
+    return lines
+
+
+def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> list[str]:
+    # A job with shards has a hint of its own, which may have further options.
+    if status.datasets or status.end_code == messages.REFUSED:
+        return []
+    left_out = {}
+    if status.end_code == messages.STOPPED_AS_DIFFERENT:
+        left_out[STOP_IF_DIFFERENT] = "would stop the job again"
+    if command and command.has(FROM_SCRATCH):
+        left_out[FROM_SCRATCH] = "would delete that state"
+    advice = "to resume"
+    if status.state == "FAILED" and status.end_code not in MAY_PASS:
+        advice += " once the cause is fixed"
+    if note.code == messages.RESUME_IF_LOADED:
+        advice += ", if the script loads that state"
+    line = command.without(list(left_out)) if command else ""
+    return [
+        f"{advice}, run: {line}" if line else f"{advice}, run the job's command again",
+        *(f"leave out {flag}, which {effect}" for flag, effect in left_out.items()),
+        *[each.text for each in status.coded_notes if each.code == messages.FOR_NEXT_JOB][:1],
+    ]
+
+
+def exit_code(status: JobStatus, *, terminated: bool, has_own_cluster: bool) -> int:
+    """Returns the exit code for a job that has ended.
+
+    Args:
+        status: the job's last status.
+        terminated: whether this command has received SIGTERM, which may have come after all ranks had completed.
+        has_own_cluster: whether the job has one command on each of its hosts.
+    """
+    if status.end_code in MAY_PASS:
+        return UNREACHABLE
+    if has_own_cluster and status.state == "CANCELLED" and status.end_code != messages.INTERRUPTED_BY_USER:
+        # The command of another host has got SIGTERM or a preemption notice.
+        return TERMINATED
+    return TERMINATED if terminated and status.state != "SUCCEEDED" else EXIT_CODES[status.state]
