@@ -74,6 +74,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerHello,
     WorkerRegistered,
+    WorkerReport,
     WorkersStopped,
     WorkerStarted,
 )
@@ -135,6 +136,7 @@ _TO_COORDINATOR = _OF_SHARDS | frozenset[type[Message]](
         WarmReport,
         WorkerExited,
         WorkerRegistered,
+        WorkerReport,
         WorkersStopped,
         WorkerStarted,
     }
@@ -188,7 +190,9 @@ MAY_SEND: dict[Receiver, dict[Role, frozenset[type[Message]]]] = {
         "operator": _OF_A_PERSON,
         "guest": _TO_COORDINATOR | _OF_A_PERSON,
     },
-    "agent": {"worker": _TO_GROUPS | _OF_SHARDS | {AbortJob, MemberStuck, SharedState, Timeline, WorkerHello}},
+    "agent": {
+        "worker": _TO_GROUPS | _OF_SHARDS | {AbortJob, MemberStuck, SharedState, Timeline, WorkerHello, WorkerReport}
+    },
     "manager": {"client": frozenset({CommitVote, RankJoin, StateAddressRequest})},
 }
 """By receiver and role, the messages that may be sent."""

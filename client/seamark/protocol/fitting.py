@@ -75,6 +75,8 @@ def _of(hint: Any) -> Cut | None:
     if origin is types.UnionType and type(None) in arguments:
         (some,) = (_of(argument) for argument in arguments if argument is not type(None))
         return None if some is None else lambda value, limit: None if value is None else some(value, limit)
+    if origin is types.UnionType:
+        return cut_texts  # a tagged union of structs
     if origin in (list, tuple) and (item := _of(arguments[0])) is not None:
         return lambda values, limit: origin(item(value, limit) for value in values)
     if origin is dict and (entry := _of(arguments[1])) is not None:

@@ -14,7 +14,14 @@ import signal
 
 from seamark._base.shortening import shortened
 from seamark.failures.kinds import MESSAGES
-from seamark.protocol.messages import Cause, MemberFaulted, Message, SharedState, WorkerExited
+from seamark.protocol.messages import (
+    Cause,
+    HardwareReport,
+    MemberFaulted,
+    Message,
+    WorkerExited,
+    WorkerReport,
+)
 from seamarkd.common.worker_exits import CRASHES, exit_cause
 
 UNCHECKED = "its health checks have not ended yet"
@@ -84,8 +91,8 @@ def calls_for_checks(message: Message) -> bool:
             return bool(sign_in_exit(message)) or is_unplaced(message)
         case MemberFaulted():
             return bool(sign_in_cause(message.cause)) or is_unplaced(message.cause)
-        case SharedState():
-            return bool(message.hardware_fault)
+        case WorkerReport():
+            return isinstance(message.report, HardwareReport)
     return False
 
 

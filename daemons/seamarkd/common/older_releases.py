@@ -6,25 +6,56 @@ No other module decides anything by the words of a sentence. Each function here 
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import RUN_WITH, UNPROTECTED, without_whole_list
 from seamark.protocol import messages
-from seamark.protocol.messages import AbortJob, Incident, JobStatus, Note, SavingStep
+from seamark.protocol.messages import AbortJob, Incident, JobStatus, Note, SavingStep, advice
 from seamarkd.common import last_lines
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.common.outcomes import after_quorum
 
 # --- what ranks, agents and lighthouses have reported --------------------------------------------------------
 
-
-def coded_abort(message: AbortJob) -> AbortJob:
-    return message
+_BUCKET_IS_UNREACHABLE = "the bucket is unreachable"
+_REFUSAL = re.compile(f"--resume-(step|from)|{RUN_WITH}|can't be resharded")
 
 
 def coded_note(text: str) -> Note:
-    return Note(text)
+    """Returns a note of an older release with its code and the options that it suggests."""
+    code = advice.OTHER_NOTE
+    if text.startswith(UNPROTECTED):
+        code = advice.NOT_PROTECTED
+    elif text.startswith("the cause is the script or its data, not a host"):
+        code = advice.NOT_THE_HOST
+    elif "SEAMARK_TRAINER_DIR=" in text:
+        code = advice.FOR_NEXT_JOB
+    return Note(text, code, _suggested_options(without_whole_list(text)))
+
+
+def coded_abort(message: AbortJob) -> AbortJob:
+    """Returns an abort with its code and the options that it suggests."""
+    if message.code:
+        return message
+    code = advice.OTHER_END
+    if _BUCKET_IS_UNREACHABLE in message.reason:
+        code = advice.BUCKET_UNREACHABLE
+    elif "--stop-if-different has stopped" in message.reason:
+        code = advice.STOPPED_AS_DIFFERENT
+    elif _REFUSAL.search(message.reason):
+        code = advice.REFUSED
+    return replace(message, code=code, options=_suggested_options(message.reason))
+
+
+def _suggested_options(text: str) -> tuple[str, ...]:
+    _, found, options = text.rpartition(RUN_WITH)
+    try:
+        return tuple(shlex.split(options)) if found else ()
+    except ValueError:
+        return ()  # A long text was cut off within quotes.
 
 
 # --- (end of reports) ----------------------------------------------------------------------------------------

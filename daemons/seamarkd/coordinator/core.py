@@ -15,6 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from seamark.protocol import legacy
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -61,11 +62,13 @@ from seamark.protocol.messages import (
     WarmReport,
     WorkerExited,
     WorkerRegistered,
+    WorkerReport,
     WorkersStopped,
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.older_releases import coded_note
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.inventory import Inventory
 from seamarkd.coordinator.handlers.job_code import CodeReports
@@ -76,6 +79,7 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.nodes import Nodes
 from seamarkd.coordinator.handlers.pace import Paces
 from seamarkd.coordinator.handlers.quarantine import Quarantine
+from seamarkd.coordinator.handlers.rank_reports import RankReports
 from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.signals import Signals
@@ -90,6 +94,7 @@ from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDE
 from seamarkd.coordinator.model.effects import Effect, persist_and_answer
 from seamarkd.coordinator.model.gpus import note_sharing
 from seamarkd.coordinator.model.job import Job, JobRecord, restored, uses_node
+from seamarkd.coordinator.model.notes import is_special
 from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0
@@ -182,6 +187,7 @@ class Coordinator:
                 *paces.reported(*report),
                 *waits.reported(*report),
             ],
+            WorkerReport: RankReports(cluster, quarantine).reported,
             SharedState: workers.shared_state,
             AbortJob: workers.abort,
             ReportFailure: shards.failure_reported,
@@ -213,6 +219,7 @@ class Coordinator:
 
         ``guest`` is the guest user of a shared cluster who sent it, or empty for the cluster's owner.
         """
+        message = legacy.in_present_form(message)
         effects = self._handle(now, route, message, guest)
         return [*effects, *self._follow_up(now, message)]
 
@@ -382,6 +389,9 @@ class Coordinator:
         """Rebuilds a job from the record of an earlier coordinator and takes control of it."""
         job = self.jobs[kept.spec.name] = restored(now, kept, incidents)
         job.request = self.cluster.next_request()
+        if not job.coded_notes:
+            # Releases up to 0.6.0 have stored only the texts.
+            job.coded_notes = [note for note in map(coded_note, job.notes) if is_special(note)]
         if job.state not in ENDED:
             job.sentence = UNHEARD
         if job.placement and job.state in ("STARTING", "RUNNING"):

@@ -12,10 +12,14 @@ from typing import Any
 
 import zmq
 
-from seamark._base.environment import WorkerEnvironment
+from seamark._base.environment import TAKES_REPORTS, WorkerEnvironment
 from seamark.protocol import legacy, sockets
 from seamark.protocol.codec import ProtocolError, decode, encode
-from seamark.protocol.messages import Message
+from seamark.protocol.messages import Acknowledged, Message
+from seamark.protocol.messages.reports import WorkerReport
+
+_agent_is_older = False
+"""Whether an agent that takes no ``WorkerReport`` has replaced the one that started this process."""
 
 
 class Outbox:
@@ -128,7 +132,26 @@ def deliver(worker: WorkerEnvironment, message: Message, timeout_ms: int) -> boo
         zmq.Context() as context,
         closing(AgentClient(worker.address, secrets.token_hex(8), context=context)) as agent,
     ):
-        agent.send(message)
-        agent.send(legacy.receipt_request(worker.job, worker.member, worker.incarnation))
-        return agent.wait(timeout_ms)
+        if isinstance(message, WorkerReport):
+            return _deliver_report(agent, worker, message, timeout_ms)
+        return _send_with_receipt(agent, worker, message, timeout_ms)
     return None
+
+
+def _send_with_receipt(agent: AgentClient, worker: WorkerEnvironment, message: Message, timeout_ms: int) -> bool:
+    agent.send(message)
+    agent.send(legacy.receipt_request(worker.job, worker.member, worker.incarnation))
+    return agent.wait(timeout_ms)
+
+
+def _deliver_report(agent: AgentClient, worker: WorkerEnvironment, report: WorkerReport, timeout_ms: int) -> bool:
+    """Sends a report in the form that the agent takes. Returns whether it has arrived."""
+    global _agent_is_older
+    if TAKES_REPORTS in os.environ and not _agent_is_older:
+        if not _send_with_receipt(agent, worker, report, timeout_ms):
+            return False
+        # An agent that has understood the report acknowledges it before it sends the receipt.
+        if isinstance(agent.receive(), Acknowledged):
+            return True
+        _agent_is_older = True
+    return _send_with_receipt(agent, worker, legacy.as_shared_state(report), timeout_ms)

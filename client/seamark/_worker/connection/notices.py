@@ -1,4 +1,7 @@
-"""Sends a rank's warnings and checkpoint results to ``seamark run`` and ``seamark status``."""
+"""Sends a rank's warnings and checkpoint results to ``seamark run`` and ``seamark status``.
+
+Each function imports its message late, because importing this module should not load all messages.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
+from msgspec.structs import replace
 
 from seamark._base import urls
 from seamark._base.environment import WorkerEnvironment
@@ -18,10 +21,9 @@ from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
-from seamark.protocol import legacy
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import ResumeVerdict, StepLoss
+    from seamark.protocol.messages import AnyReport, ResumeVerdict, StepLoss
 
 log = logging.getLogger("seamark")
 
@@ -37,17 +39,19 @@ _failing: set[str] = set()
 
 
 @functools.cache
-def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
+def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", options: tuple[str, ...] = ()) -> None:
     """Shows a warning on the terminal and logs it. The agent has received it when this function returns.
 
     Each text is printed once per job, however many processes send it. A job holds only a few dozen texts, so don't send
     a new one at every step. If the text abbreviates a list with `some`, pass ``whole_list``, which ``seamark why``
-    shows in full.
+    shows in full. ``code`` and ``options`` are those of a ``Note``.
     """
+    from seamark.protocol.messages.advice import OTHER_NOTE, Note
+
     rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
     # The name of a file may have bytes that no message can carry.
     text, rest = (each.encode(errors="backslashreplace").decode() for each in (text, rest))
-    if not hand_over(legacy.worker_report, notice=without_passwords(text + rest)):
+    if not send_report(Note(without_passwords(text + rest), code or OTHER_NOTE, _sendable_options(options))):
         _warn(text)
         return
     _write_to_rank_log(text)
@@ -102,7 +106,9 @@ def abort_job(reason: str) -> None:
 
 def blame_host(evidence: str) -> None:
     """Reports evidence of a hardware fault on this rank's host. Jobs move off a host with several such faults."""
-    hand_over(legacy.worker_report, hardware_fault=_sendable(evidence))
+    from seamark.protocol.messages.reports import HardwareReport
+
+    send_report(HardwareReport(_sendable(evidence)))
 
 
 def some(texts: Sequence[str], between: str) -> str:
@@ -124,6 +130,8 @@ def report_save(
         parts: how many parts the step has.
         attempt: a text that all parts of the step have in common.
     """
+    from seamark.protocol.messages.reports import SaveReport
+
     name = _name(directory)
     if not error:
         _failing.discard(name)
@@ -132,44 +140,52 @@ def report_save(
     else:
         _failing.add(name)
         _warn(f"step {step} is not saved: {error}")
-    _send_save(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
+    send_report(SaveReport(name, step, _sendable(error), part=part, parts=parts, attempt=attempt), may_hurry=True)
 
 
 def report_found(directory: str | Path | None, step: int | None) -> None:
     """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
-    _send_save(directory=_name(directory), step=-1 if step is None else step, found=True)
+    from seamark.protocol.messages.reports import SaveReport
+
+    send_report(SaveReport(_name(directory), -1 if step is None else step, found=True), may_hurry=True)
 
 
 def report_training(directory: str | Path | None) -> None:
     """Reports that subsequent steps belong to the run in ``directory``, which is None if the run has no directory."""
-    _send_save(training=_name(directory))
+    from seamark.protocol.messages.reports import TrainingReport
+
+    send_report(TrainingReport(_name(directory)), may_hurry=True)
 
 
 def report_last_save(directory: str | Path, step: int, finished: int) -> None:
     """Reports that this host is starting an emergency checkpoint of ``step``, with ``finished`` steps completed."""
-    _send_save(training=_name(directory), saves=step, finished=finished)
+    from seamark.protocol.messages.reports import TrainingReport
+
+    send_report(TrainingReport(_name(directory), saves=step, finished=finished), may_hurry=True)
 
 
 def report_outage(error: str, earlier_state: str) -> None:
     """Reports that ``error``, which comes from an outage, ends this process. See ``OutageReport``."""
-    hand_over(legacy.worker_report, save={"outage": _sendable(error), "earlier_state": _name(earlier_state)})
+    from seamark.protocol.messages.reports import OutageReport
+
+    send_report(OutageReport(_sendable(error), _name(earlier_state)))
 
 
 def report_drill(*, rank: int = 0, step: int = 0, called_off: str = "") -> bool:
     """Reports that this rank is about to kill itself, or why no rank will. Returns whether the report has arrived."""
-    return hand_over(legacy.worker_report, save={"drill_rank": rank, "step": step, "called_off": called_off})
+    from seamark.protocol.messages.reports import DrillReport
+
+    return send_report(DrillReport(rank, step, called_off))
 
 
 def report_verdict(verdict: ResumeVerdict) -> None:
     """Reports the verdict on a resume. Without daemons, this rank prints it."""
     text, differs = _sendable(verdict.text), verdict.differs_at >= 0
     line = f"warning: {text}" if differs else f"resumed from step {verdict.resumed_from}; {text}"
-    fields = msgspec.to_builtins(verdict) | {"text": text}
-    # An earlier coordinator ignores the verdict, and shows only the notice.
-    if hand_over(legacy.worker_report, save=fields, notice=text if differs or verdict.not_restored else ""):
+    if send_report(replace(verdict, text=text)):
         with contextlib.suppress(OSError, ValueError):
             print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)
-    elif differs or verdict.not_restored:
+    elif verdict.is_warning:
         _warn(line)
     else:
         print_line(line)
@@ -177,7 +193,9 @@ def report_verdict(verdict: ResumeVerdict) -> None:
 
 def report_losses(losses: Sequence[StepLoss]) -> None:
     """Reports losses for the plot on the job's page."""
-    _send_save(losses=msgspec.to_builtins(losses))
+    from seamark.protocol.messages.verdicts import LossReport
+
+    send_report(LossReport(tuple(losses)), may_hurry=True)
 
 
 def _name(directory: str | Path | None) -> str:
@@ -187,6 +205,11 @@ def _name(directory: str | Path | None) -> str:
 def _sendable(text: str) -> str:
     """Redacts and truncates ``text`` for a report, and replaces the undecodable bytes that file names may contain."""
     return shortened(without_passwords(text), LONGEST_TEXT).encode(errors="replace").decode()
+
+
+def _sendable_options(options: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns ``options``, or none if a report would change one of them, because that command would not work."""
+    return options if all(_sendable(option) == option for option in options) else ()
 
 
 def _warn(text: str) -> None:
@@ -203,9 +226,11 @@ def _handlers() -> list[logging.Handler]:
     return [*log.handlers, *(logging.root.handlers if log.propagate else [])]
 
 
-def _send_save(**save: Any) -> None:
-    """Sends the fields of a ``SaveReport`` or ``TrainingReport`` to the coordinator, if any, from any thread."""
-    hand_over(legacy.worker_report, save=save, may_hurry=True)
+def send_report(report: AnyReport, *, may_hurry: bool = False) -> bool:
+    """Sends a report to the coordinator, if any, from any thread. Returns whether the agent has received it."""
+    from seamark.protocol.messages.reports import WorkerReport
+
+    return hand_over(WorkerReport, report=report, may_hurry=may_hurry)
 
 
 def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: object) -> bool:

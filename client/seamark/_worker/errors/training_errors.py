@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
 from seamark._worker.calls.call import Call
-from seamark._worker.connection.notices import hand_over
+from seamark._worker.connection.notices import send_report
 from seamark._worker.errors.error_report import is_communication_error
 from seamark._worker.errors.likely_variables import likely_variables
 from seamark._worker.errors.suspects import SUSPECTS
-from seamark.protocol import legacy
+from seamark.protocol.messages.reports import ErrorReport
 
 LONGEST_ERROR = 300
 
@@ -63,16 +63,16 @@ def report_training_error(error: BaseException) -> None:
     text = without_passwords(next(iter(summary)).partition("\n")[0])
     step = max(training.first_step, training.call.finished_steps)
     suspects = (*SUSPECTS.lost, *SUSPECTS.possible)
-    report = {
-        "exception": shortened(text, LONGEST_ERROR).encode(errors="replace").decode(),
-        "step": step,
-        "is_after_loop": step == training.ended_at,
-        "first_step": training.first_step,
-        "is_restored": training.is_restored,
-        "reached": training.reached,
-        "is_earlier_end_known": training.is_earlier_end_known,
-        "is_auto_resumed": training.is_auto_resumed,
-        "as_parent": without_passwords(training.as_parent).encode(errors="replace").decode(),
-        "variables": likely_variables(cause, training.restored_names, suspects) if training.is_restored else [],
-    }
-    hand_over(legacy.worker_report, save=report)
+    report = ErrorReport(
+        exception=shortened(text, LONGEST_ERROR).encode(errors="replace").decode(),
+        step=step,
+        is_after_loop=step == training.ended_at,
+        first_step=training.first_step,
+        is_restored=training.is_restored,
+        reached=training.reached,
+        is_earlier_end_known=training.is_earlier_end_known,
+        is_auto_resumed=training.is_auto_resumed,
+        as_parent=without_passwords(training.as_parent).encode(errors="replace").decode(),
+        variables=tuple(likely_variables(cause, training.restored_names, suspects)) if training.is_restored else (),
+    )
+    send_report(report)

@@ -18,6 +18,7 @@ from seamark.protocol.messages.pace import *
 from seamark.protocol.messages.protection import *
 from seamark.protocol.messages.ranks import *
 from seamark.protocol.messages.replicas import *
+from seamark.protocol.messages.reports import *
 from seamark.protocol.messages.shards import *
 from seamark.protocol.messages.spares import *
 from seamark.protocol.messages.verdicts import *

@@ -25,9 +25,13 @@ NOT_PROTECTED = "not protected"
 """The code of a note which says that a training runs without snapshots."""
 FOR_NEXT_JOB = "for the next job"
 """The code of a note without which the same command would not resume the run."""
+NOT_THE_HOST = "not the host"
+"""The code of a note which says that a fault has followed its rank to another host."""
+OTHER_NOTE = "other"
+"""The code of any other note. Only earlier releases leave the code empty."""
 
 
-class Note(Part, frozen=True):
+class Note(Part, frozen=True, tag="note"):
     """A text for the user's terminal.
 
     Attributes:

@@ -16,6 +16,7 @@ class Welcome(Message, frozen=True):
     changes. ``tell_jobs``: the coordinator was restored from a copy. The agent sends it the ``Roster`` of each of its
     jobs, and then introduces itself again with ``told_jobs``. ``tell_code``: the coordinator takes ``JobCode``.
     ``tell_warm``: it takes ``WarmReport``. ``tell_stalls``: it decides from ``JobProgress.stalls`` whether a job hangs.
+    ``takes_reports``: it takes ``WorkerReport``.
     """
 
     type_id = 2
@@ -26,6 +27,7 @@ class Welcome(Message, frozen=True):
     tell_code: bool = False
     tell_warm: bool = False
     tell_stalls: bool = False
+    takes_reports: bool = False
 
 
 class Refused(Message, frozen=True):
@@ -61,7 +63,7 @@ class Acknowledged(Message, frozen=True):
     """Confirms that the request with this number was accepted, now or earlier. ``note`` explains the effect."""
 
     type_id = 6
-    direction = "lighthouse, coordinator -> agent; agent -> coordinator"
+    direction = "lighthouse, coordinator -> agent; agent -> coordinator, worker"
     request: Count
     note: Text = ""
 

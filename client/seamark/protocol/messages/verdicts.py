@@ -20,10 +20,8 @@ class StepLoss(Part, frozen=True):
     loss: float
 
 
-class ResumeVerdict(Part, frozen=True):
-    """What the comparison of the repeated steps has shown about one resume. It is sent like a ``SaveReport``.
-
-    For earlier releases, which ignore it, the ``notice`` of the same message repeats a warning.
+class ResumeVerdict(Part, frozen=True, tag="verdict"):
+    """What the comparison of the repeated steps has shown about one resume.
 
     Attributes:
         resumed_from: the step of the restored state.
@@ -50,8 +48,13 @@ class ResumeVerdict(Part, frozen=True):
     before: tuple[StepLoss, ...] = ()
     again: tuple[StepLoss, ...] = ()
 
+    @property
+    def is_warning(self) -> bool:
+        """Whether the resumed run differs, or lacks a saved value."""
+        return self.differs_at >= 0 or bool(self.not_restored)
 
-class LossReport(Part, frozen=True):
-    """Some losses that rank 0 has recorded since its last report, in order. It is sent like a ``SaveReport``."""
+
+class LossReport(Part, frozen=True, tag="losses"):
+    """Some losses that rank 0 has recorded since its last report, in order."""
 
     losses: tuple[StepLoss, ...]

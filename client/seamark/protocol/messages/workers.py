@@ -245,89 +245,10 @@ class Timeline(Message, frozen=True):
         return replace(self, stamps=self.stamps.for_first_release(), plain_loop=False)
 
 
-class SaveReport(Part, frozen=True):
-    """A rank has written one of the ``parts`` of a step to a directory, or has failed with this ``error``.
-
-    Parts belong together if they have the same ``attempt``. ``found``: nothing was written, and this is the newest
-    complete step in the directory, -1 if it has none.
-    """
-
-    directory: Text
-    step: Iteration
-    error: Text = ""
-    found: bool = False
-    part: Count = 0
-    parts: Count = 1
-    attempt: Short = ""
-
-
-class TrainingReport(Part, frozen=True):
-    """Reports that the ranks start or resume the run whose checkpoint directory is ``training`` (empty if none).
-
-    If ``saves`` is set, it instead reports that a host has started the run's emergency checkpoint, and ``finished`` is
-    the number of finished steps known to that host. The report is sent like a ``SaveReport``, but has no ``step``, so
-    earlier releases can't mistake it for one.
-    """
-
-    training: Text
-    saves: Iteration = -1
-    finished: Iteration = -1
-
-
-class OutageReport(Part, frozen=True):
-    """Reports that the exception ``outage``, which comes from the network or from storage, is ending a rank.
-
-    ``earlier_state`` is the run's directory, if an earlier job has saved a state there. The report is sent like a
-    ``SaveReport``, and earlier releases ignore it.
-    """
-
-    outage: Text
-    earlier_state: Text = ""
-
-
-class ErrorReport(Part, frozen=True):
-    """Reports the exception that is ending a rank which has begun to train. It is sent like a ``SaveReport``.
-
-    Attributes:
-        exception: its type and the first line of its message.
-        step: the number of steps that were complete.
-        is_after_loop: whether it was raised after the end of a loop, and before any further step.
-        first_step, is_restored: the step at which this process began, and whether it found a saved state.
-        reached: the number of steps that the previous processes had completed; 0 if that is not known.
-        is_earlier_end_known: False if the state is from an earlier job that may have ended by an exception.
-        is_auto_resumed: whether the state is one of ``--auto-resume``, and not of ``seamark.track``.
-        variables: the restored or suspect variables that are nearest to the failing line.
-        as_parent: the value of ``--resume-from`` that starts a new run from this one; empty if there is none.
-    """
-
-    exception: Text
-    step: Count
-    is_after_loop: bool = False
-    first_step: Count = 0
-    is_restored: bool = False
-    reached: Count = 0
-    is_earlier_end_known: bool = True
-    is_auto_resumed: bool = True
-    variables: tuple[Text, ...] = ()
-    as_parent: Text = ""
-
-
-class DrillReport(Part, frozen=True):
-    """Reports that ``drill_rank`` is about to kill itself after ``step`` steps, or why the drill is ``called_off``.
-
-    With both a ``step`` and a reason, the rank withdraws its report, to which it got no answer. The report is sent like
-    a ``SaveReport``, and only to a coordinator that has offered the drill.
-    """
-
-    drill_rank: Count
-    step: Count = 0
-    called_off: Text = ""
-
-
 class SharedState(Message, frozen=True):
     """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
 
-    Version 0 is no shared state. Its ``text`` may be a ``SaveReport``, which earlier releases pass on or ignore.
+    Version 0 is no shared state, but the form that a ``WorkerReport`` has for releases up to 0.6.0 (``legacy.py``).
     """
 
     type_id = 27
@@ -338,9 +259,9 @@ class SharedState(Message, frozen=True):
     version: Count
     text: SharedText
     notice: Text = ""
-    """A warning for the user's terminal."""
+    """The text of a ``Note``."""
     hardware_fault: Text = ""
-    """What the worker has seen that points to the hardware of its own host. It counts as a fault of that host."""
+    """The evidence of a ``HardwareReport``."""
 
     def for_first_release(self) -> Self:
         return replace(self, notice="", hardware_fault="")

@@ -11,12 +11,11 @@ from msgspec.structs import replace
 from seamark._base.environment import AUTO_RESUME, COMMAND
 from seamark._base.passwords import without_passwords
 from seamark._worker.activity.progress import ProgressPage
-from seamark.protocol.legacy import worker_report
 from seamark.protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.launched_ranks import unreached_program
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess
-from seamarkd.agent.rules.effects import ToCoordinator
+from seamarkd.agent.rules.workers import note
 
 PROGRESS_INTERVAL = 1.0
 HANG_INTERVAL = 0.5
@@ -131,7 +130,7 @@ class ProgressReader:
         if is_waiting and page not in self._named and (program := unreached_program(worker.handle.process.pid)):
             self._named.add(page)
             text = UNREACHED.format(without_passwords(program))
-            self._perform([ToCoordinator(worker_report(job, worker.handle.process.slot, incarnation, notice=text))])
+            self._perform([note(job, worker.handle.process.slot, incarnation, text)])
 
 
 def reached(job: str, page: ProgressPage) -> JobProgress:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal, refusal
 from seamark.protocol.keys import Key
-from seamark.protocol.legacy import takes_new_fields
+from seamark.protocol.legacy import as_shared_state, takes_new_fields
 from seamark.protocol.messages import (
     ANSWER_EVERY,
     Beat,
@@ -37,6 +37,7 @@ from seamark.protocol.messages import (
     SnapshotRequest,
     Timeline,
     Welcome,
+    WorkerReport,
 )
 from seamark.protocol.sockets import check_address, connect, make_socket
 from seamarkd.agent.rules.core import Agent
@@ -116,6 +117,8 @@ class AgentSockets:
         self._first_release = True
         """Whether the coordinator is of release 0.1.0. True until it says otherwise."""
         self._release_known = False
+        self._takes_reports = False
+        """Whether the coordinator has said that it takes ``WorkerReport``."""
         self._missed_news: set[str] = set()
         """Jobs with a worker that could not be sent a failure event."""
         self._hello: NodeHello | None = None
@@ -204,6 +207,8 @@ class AgentSockets:
         if self._coordinator is not None:
             if self._first_release and isinstance(message, Timeline) and message.whereabouts is not None:
                 return
+            if isinstance(message, WorkerReport) and not self._takes_reports:
+                message = as_shared_state(message)
             if self._first_release:
                 message = message.for_first_release()
             self._coordinator.send(message)
@@ -303,6 +308,8 @@ class AgentSockets:
             self._heard_release(self._coordinator.sender_release)
         if isinstance(message, BeatAnswer):
             self._answered = max(self._answered, message.sequence)
+        if isinstance(message, Welcome):
+            self._takes_reports = message.takes_reports
         match message:
             case BeatAnswer(known=False):
                 # After an outage, there is an answer to each beat that was on its way.

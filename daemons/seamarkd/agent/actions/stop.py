@@ -10,7 +10,6 @@ import time
 
 from seamark._base.environment import SAVE_PERIODS
 from seamark._base.job_settings import SAVE_TIMEOUT
-from seamark.protocol.legacy import worker_report
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.hang_stacks import NO_ANSWER, HangFinder
@@ -19,7 +18,8 @@ from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.open_checkpoints import wait_for_checkpoints
 from seamarkd.agent.keeper.base.memory import has_save_order
-from seamarkd.agent.rules.effects import StopJobHere, ToCoordinator
+from seamarkd.agent.rules.effects import StopJobHere
+from seamarkd.agent.rules.workers import note
 from seamarkd.common.worker_exits import STOP_MARGIN
 
 log = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ class Stopper:
             await (await asyncio.shield(running.keeper)).tell_writer(**fields)
 
     def _note(self, job: str, text: str) -> None:
-        self._perform([ToCoordinator(worker_report(job, f"{job}/0", "agent", notice=text))])
+        self._perform([note(job, f"{job}/0", "agent", text)])
 
     def _note_unsaved(self, job: str, why: str) -> None:
         self._note(job, f"the emergency checkpoint of node {self._core.node.name} may be missing: {why}")

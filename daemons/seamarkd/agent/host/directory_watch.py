@@ -14,10 +14,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
-
 from seamark._base.urls import is_url
-from seamark.protocol.messages import SaveReport, SharedState
+from seamark.protocol.messages import SaveReport, WorkerReport
 from seamarkd.agent.rules.state import Node
 
 INTERVAL = 5.0
@@ -60,11 +58,10 @@ class DirectoryWatch:
         self._saves: dict[str, str] = {}
         """By job: the directory to which a rank of this node saves. The script may have chosen it."""
 
-    def heard(self, message: SharedState) -> None:
+    def heard(self, message: WorkerReport) -> None:
         """Records the checkpoint directory named in a rank's save report."""
-        if message.text and not message.version:
-            with contextlib.suppress(msgspec.DecodeError, RecursionError):
-                self._saves[message.job] = msgspec.json.decode(message.text, type=SaveReport).directory
+        if isinstance(message.report, SaveReport):
+            self._saves[message.job] = message.report.directory
 
     def look(self) -> float:
         """Reports hung directories and probes the others again. Returns the seconds until the next check."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE
+from seamark.protocol import legacy
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -46,6 +47,7 @@ from seamark.protocol.messages import (
     Welcome,
     WorkerHello,
     WorkerRegistered,
+    WorkerReport,
 )
 from seamarkd.agent.rules.effects import (
     AnswerLogs,
@@ -214,7 +216,11 @@ class Agent:
                 return [ToLighthouse(message)]
             case MemberStuck():
                 return self.workers.stuck(now, incarnation, message)
-            case Timeline() | AbortJob() | SharedState():
+            case WorkerReport():
+                return [ToCoordinator(message), ToWorker(incarnation, Acknowledged(0))]
+            case SharedState():
+                return [ToCoordinator(legacy.in_present_form(message))]
+            case Timeline() | AbortJob():
                 if isinstance(message, Timeline) and message.whereabouts is not None:
                     self.sessions.explain(incarnation.partition(PLAIN_LOOP_ROUTE)[0], message.ended_iteration)
                 return [ToCoordinator(message)]

@@ -15,6 +15,7 @@ from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from seamark._worker.activity.progress import InHand
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
+    OTHER_NOTE,
     AbortJob,
     Acknowledged,
     Cause,
@@ -25,10 +26,11 @@ from seamark.protocol.messages import (
     MemberStuck,
     Message,
     NodeLeft,
+    Note,
     ReportFailure,
     Roster,
-    SharedState,
     WorkerExited,
+    WorkerReport,
     WorkerStarted,
 )
 from seamarkd.agent.rules.effects import (
@@ -404,8 +406,12 @@ def hung_at_exit(job: str, member: str, incarnation: str, what: str, *, incomple
     """Reports a destructor that hung. With ``incomplete`` output, aborts the job, since a retry would fail too."""
     if incomplete:
         return [ToCoordinator(AbortJob(job, member, incarnation, f"it {what}"))]
-    notice = f"rank {member.rpartition('/')[2]} {what}"
-    return [ToCoordinator(SharedState(job, member, incarnation, 0, "", notice=notice))]
+    return [note(job, member, incarnation, f"rank {member.rpartition('/')[2]} {what}")]
+
+
+def note(job: str, member: str, incarnation: str, text: str, code: str = OTHER_NOTE) -> Effect:
+    """Returns the effect that shows the user a note about a worker."""
+    return ToCoordinator(WorkerReport(job, member, incarnation, Note(text, code)))
 
 
 def _kill(job: Job, worker: Worker) -> SignalWorker:

@@ -110,6 +110,7 @@ class Nodes:
                     tell_code=is_newer,
                     tell_warm=is_newer,
                     tell_stalls=is_newer,
+                    takes_reports=is_newer,
                 ),
             ),
             *self._repeat_drain_order(hello.node),

@@ -16,7 +16,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened
-from seamark.protocol.messages import Cause, DrainNode, Failure, MemberLost, SharedState, Slot, WorkerExited
+from seamark.protocol.messages import (
+    NOT_THE_HOST,
+    OTHER_NOTE,
+    Cause,
+    DrainNode,
+    Failure,
+    HardwareReport,
+    MemberLost,
+    Note,
+    Slot,
+    WorkerExited,
+)
 from seamarkd.common.detectors import QUARANTINE
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import (
@@ -33,10 +44,9 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.fault_causes import NOT_THE_HOST
 from seamarkd.coordinator.model.job import Job, has_progressed, slot_of, slots_by_node
 from seamarkd.coordinator.model.node_states import DRAIN_FOR_QUARANTINE
-from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.notes import add_coded_note
 from seamarkd.coordinator.model.placement import place
 from seamarkd.coordinator.model.quarantine import REPEATS, Case, Sign, Trial, decide, is_confirmed, period, span_of
 
@@ -117,14 +127,14 @@ class Quarantine:
         leaves = failure.cause.kind in ("exception", "hang") and self.excuses(now, job, slot.node)
         return [*judged, *(self.move(now, job, slot.node) if leaves else [])]
 
-    def reported(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """Handles a worker's own report of a hardware fault on its host."""
-        slot, process = slot_of(job, report.member), job.processes.get(report.member)
-        if slot is None or process is None or process.incarnation != report.incarnation:
+    def reported(self, now: float, job: Job, member: str, report: HardwareReport) -> list[Effect]:
+        """Handles a running worker's own report of a hardware fault on its host."""
+        slot = slot_of(job, member)
+        if slot is None:
             return []
         source = Source(job.submission, job.generation, job.iteration, slot.rank, "")
         self._history.faulted(now, slot.node)
-        text = shortened(f"reported: {report.hardware_fault}", LONGEST_SIGN)
+        text = shortened(f"reported: {report.evidence}", LONGEST_SIGN)
         return [*self._sign(now, job, slot, text, source), *self._drain_if_possible(now, slot.node)]
 
     def leave(self, now: float, job: Job, node: str, evidence: str) -> list[Effect]:
@@ -237,7 +247,9 @@ class Quarantine:
             self._history.clear(now, cleared, f"the fault of job {job.spec.name} came again on node {node}", keep=True)
         so = f"{listed(sorted(left))} {'are' if len(left) > 1 else 'is'} cleared"
         went_on = f"the fault came again on node {node} ({sign.text}), so {so}"
-        return self._tell(job, f"{NOT_THE_HOST}: {went_on}") if left else []
+        return (
+            self._tell(job, f"the cause is the script or its data, not a host: {went_on}", NOT_THE_HOST) if left else []
+        )
 
     def _case(self, now: float, job: Job, node: str, sign: Sign | None) -> Case:
         cluster, history = self._cluster, self._history
@@ -259,8 +271,9 @@ class Quarantine:
         then = "the job leaves it" if self._can_move(now, job, node) else "the job stays until another node is free"
         return self._tell(job, f"node {node} is in quarantine, and {then}: {evidence}")
 
-    def _tell(self, job: Job, note: str) -> list[Effect]:
-        return [persist(job), *self._cluster.notify_followers(job)] if add_note(job.notes, note) else []
+    def _tell(self, job: Job, text: str, code: str = OTHER_NOTE) -> list[Effect]:
+        is_new = add_coded_note(job.notes, job.coded_notes, Note(text, code))
+        return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
 
     def follow_trials(self, now: float, failing: Job | None = None) -> None:
         """Starts timing a trial once its job runs without the suspect node, and concludes trials that are over."""

@@ -6,28 +6,15 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from typing import TypeVar
-
-import msgspec
-
-from seamark._base.job_settings import LEAVE_OUT
 from seamark._objects.outages import UNREACHABLE
 from seamark.protocol.messages import (
     IN_MEMORY,
     ON_OTHER_HOST,
     AbortJob,
     Acknowledged,
-    DrillReport,
-    ErrorReport,
     JobProgress,
-    LossReport,
-    OutageReport,
-    ResumeVerdict,
-    SaveReport,
     SharedState,
     Timeline,
-    TrainingReport,
     WorkerExited,
     WorkerRegistered,
     WorkerStarted,
@@ -40,10 +27,9 @@ from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
 from seamarkd.coordinator.handlers.failures import Failures, has_finished
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
+from seamarkd.coordinator.handlers.rank_reports import is_from_latest_process
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
-from seamarkd.coordinator.model.checks import thinned
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
-from seamarkd.coordinator.model.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.effects import Effect, persist, persist_and_answer
 from seamarkd.coordinator.model.job import (
     Job,
@@ -58,11 +44,8 @@ from seamarkd.coordinator.model.job import (
     slot_index,
     suspects_outage,
 )
-from seamarkd.coordinator.model.notes import add_note
-from seamarkd.coordinator.model.saves import outage_note, present_disk, take_report, take_steps, take_training, unsaved
+from seamarkd.coordinator.model.saves import present_disk, take_steps
 from seamarkd.coordinator.shards.classification import Evidence
-
-T = TypeVar("T")
 
 EXITS_KEPT = 1_000
 """Minimum number of exits remembered per job, to detect duplicates.
@@ -212,7 +195,7 @@ class WorkerReports:
         is_first_start = job.generation == 0 and not job.last_step_at
         if UNREACHABLE in report.reason and not is_first_start and has_trained(job) and outage_timeout_of(job):
             # The job's own bucket may come back like any other storage. A new job leaves the retry to its scheduler.
-            if job.state not in ("STARTING", "RUNNING") or not _is_running(job, report):
+            if job.state not in ("STARTING", "RUNNING") or not is_from_latest_process(job, report):
                 return []
             job.outage_errors[report.member] = f"StoreError: {report.reason}"
             return self._failures.charged_restart(now, job, result)
@@ -273,52 +256,17 @@ class WorkerReports:
         return [persist(job), *cluster.notify_followers(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """Handles a change of the workers' shared state (``call.state_dict``), or one of their reports in that form."""
-        if report.hardware_fault:
-            return self._quarantine.reported(now, job, report)
-        if _take_outage(job, report):
-            return []
-        if verdict := _decoded(report, ResumeVerdict):
-            return self._verdict(now, job, report, verdict)
-        if recorded := _decoded(report, LossReport):
-            job.losses = thinned([*job.losses, *recorded.losses])
-            return []
-        if not report.version and _take_error(job, report):
-            return []
-        if not report.version and _take_drill(job, report):
-            return [persist(job), *self._cluster.notify_followers(job)]
-        if report.notice or (report.text and not report.version):
-            is_new = add_note(job.notes, report.notice) if report.notice else _take_save(now, job, report)
-            return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
+        """Records a change of the workers' shared state (``call.state_dict``)."""
         if report.version <= job.state_version:
             return []
         job.state_version, job.state_text = report.version, report.text
         return [persist(job)]
-
-    def _verdict(self, now: float, job: Job, message: SharedState, verdict: ResumeVerdict) -> list[Effect]:
-        """Records the verdict on a resume. The message's ``notice`` only repeats it, for earlier releases."""
-        known = job.processes.get(message.member)
-        # After a restart of the coordinator, the processes of a running job are not known at once.
-        is_replaced = known.incarnation != message.incarnation if known else job.state == "STARTING"
-        incident = job.incidents.before_resume(job.generation - 1 if is_replaced else job.generation)
-        if job.checks.is_known(verdict, incident):
-            return []
-        job.checks = job.checks.with_verdict(verdict, incident, now + self._cluster.unix_offset)
-        self._cluster.counts.verdicts[job.checks.kept[-1].verdict.outcome] += 1
-        return [persist(job), *self._cluster.notify_followers(job)]
 
 
 def _persist_timelines(job: Job) -> list[Effect]:
     """Stores the job if enough timelines are new. Its record has all ranks, so it can't be stored for each of them."""
     is_due = job.incidents.unstored_timelines * SAVES_PER_ROUND >= len(job.slots)
     return [persist(job)] if is_due else []
-
-
-def _decoded(message: SharedState, kind: type[T]) -> T | None:
-    """Returns the report of this kind that the message has as JSON, if it has one."""
-    with suppress(msgspec.DecodeError, RecursionError):
-        return None if message.version else msgspec.json.decode(message.text, type=kind)
-    return None
 
 
 def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
@@ -339,78 +287,6 @@ def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
     if report.snapshots is not None and job.state == "RUNNING":
         disk, has_spare = present_disk(job.disks, job.trainings), "ready" in job.warm.values()
         job.protection.take(now, date, report.snapshots, disk, has_spare=has_spare)
-
-
-def _is_running(job: Job, message: SharedState | AbortJob) -> bool:
-    """Whether the message comes from the latest process of its member."""
-    process = job.processes.get(message.member)
-    return process is not None and process.incarnation == message.incarnation
-
-
-def _take_outage(job: Job, message: SharedState) -> bool:
-    """Records an ``OutageReport`` given as JSON. Returns whether the message is one."""
-    if (report := _decoded(message, OutageReport)) is None:
-        return False
-    if _is_running(job, message):
-        job.outage_errors[message.member] = report.outage
-        if report.earlier_state:
-            job.earlier_state, job.tracked = report.earlier_state, True
-    return True
-
-
-def _take_error(job: Job, message: SharedState) -> bool:
-    """Records an ``ErrorReport`` given as JSON. Returns whether the message is one. The rank's exit stores the job."""
-    try:
-        report = msgspec.json.decode(message.text, type=ErrorReport)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    # These restart in other ways, and have limits of their own.
-    has_own_limits = job.wrapped or job.spec.independent or job.shards is not None
-    if _is_running(job, message) and not has_own_limits and not is_in_drill(job):
-        job.restore_errors = job.restore_errors.after(report, job.generation, LEAVE_OUT.read(job.spec.env))
-    return True
-
-
-def _take_drill(job: Job, message: SharedState) -> bool:
-    """Records a ``DrillReport`` given as JSON. Returns whether the message is one."""
-    try:
-        report = msgspec.json.decode(message.text, type=DrillReport)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    if not _is_running(job, message):
-        return True
-    if not report.called_off:
-        node = job.processes[message.member].node
-        job.drill = Drill(job.generation, message.member, message.incarnation, report.drill_rank, node, report.step)
-        job.tracked = True
-    elif job.drill is None or 0 < report.step == job.drill.step:
-        job.drill = Drill()
-        add_note(job.notes, NO_DRILL + report.called_off)
-    return True
-
-
-def _take_save(now: float, job: Job, message: SharedState) -> bool:
-    """Applies a ``SaveReport`` or ``TrainingReport`` given as JSON. Returns whether the job's record has changed."""
-    if training := _decoded(message, TrainingReport):
-        if training.saves < 0:
-            # The worker's command has gone on after the failure of one of its programs.
-            job.outage_errors.pop(message.member, None)
-        if training.saves < 0 and training.training != next(reversed(job.trainings), None):
-            job.protection.interrupted()
-            job.protection.forget_snapshots()
-        known = job.trainings.get(training.training)
-        take_training(job.trainings, training)
-        # Each host reports the same emergency checkpoint.
-        return training.saves < 0 or job.trainings.get(training.training) != known
-    if (report := _decoded(message, SaveReport)) is None:
-        return False
-    before = unsaved(job.disks)
-    changed = take_report(job.disks, job.trainings, job.incomplete_saves, report)
-    if changed and not report.found and not report.error:
-        job.protection.saved(now, report.step)
-    if note := outage_note(job.notes, before, report, unsaved(job.disks)):
-        add_note(job.notes, note)
-    return changed
 
 
 def _is_current(job: Job, report: WorkerExited) -> bool:

@@ -8,7 +8,7 @@ from seamark._base.shortening import without_full_stop
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
 from seamark._worker.hangs.timeouts import MORE_TIME
 from seamark.failures.repeats import is_own
-from seamark.protocol.messages import Failure, Incident
+from seamark.protocol.messages import NOT_THE_HOST, Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
@@ -19,8 +19,6 @@ from seamarkd.coordinator.model.script_errors import comes_again
 PLACES_NAMED = 3
 LINES_SHOWN = 20
 JOB_HANGS = "it hangs"
-NOT_THE_HOST = "the cause is the script or its data, not a host"
-"""Prefix of the job's note that attributes a fault to the script instead of a host."""
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
 _DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
 """Matches a stack frame in a ``faulthandler`` dump, which has no comma before ``in`` and lists the innermost first."""
@@ -68,7 +66,7 @@ def no_further(job: Job) -> str:
 
 def with_findings(job: Job, result: str) -> str:
     """Returns ``result``, extended by the note that a fault followed its rank to another host, if there is one."""
-    return "; ".join([result, *[note for note in job.notes if note.startswith(NOT_THE_HOST)][:1]])
+    return "; ".join([result, *[note.text for note in job.coded_notes if note.code == NOT_THE_HOST][:1]])
 
 
 def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from seamark._base.shortening import shortened
+from seamark.protocol.messages import OTHER_NOTE, Note
 
 MOST_NOTES = 50
 LONGEST_NOTE = 2_000
@@ -16,3 +19,17 @@ def add_note(notes: list[str], text: str) -> bool:
         return False
     notes.append(text if len(notes) < MOST_NOTES else MORE)
     return True
+
+
+def add_coded_note(notes: list[str], coded_notes: list[Note], note: Note) -> bool:
+    """Appends a note like `add_note`, and also to ``coded_notes`` if it has a special code or suggests options."""
+    has_room = len(notes) < MOST_NOTES
+    is_new = add_note(notes, note.text)
+    if is_new and has_room and is_special(note):
+        coded_notes.append(replace(note, text=notes[-1]))
+    return is_new
+
+
+def is_special(note: Note) -> bool:
+    """Whether a program has to know more of ``note`` than its text."""
+    return note.code not in ("", OTHER_NOTE) or bool(note.options)

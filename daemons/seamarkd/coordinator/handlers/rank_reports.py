@@ -1,0 +1,138 @@
+"""What ranks report about themselves in a ``WorkerReport``: notes, saves, errors, drills and verdicts."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from seamark._base.job_settings import LEAVE_OUT
+from seamark.protocol.messages import (
+    AbortJob,
+    BucketReport,
+    DrillReport,
+    ErrorReport,
+    HardwareReport,
+    LossReport,
+    Note,
+    OutageReport,
+    ResumeVerdict,
+    SaveReport,
+    TrainingReport,
+    WorkerReport,
+)
+from seamarkd.common.older_releases import coded_note
+from seamarkd.coordinator.handlers.quarantine import Quarantine
+from seamarkd.coordinator.model.checks import thinned
+from seamarkd.coordinator.model.cluster import Cluster
+from seamarkd.coordinator.model.drill import NO_DRILL, Drill
+from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.job import Job, is_in_drill
+from seamarkd.coordinator.model.notes import add_coded_note, add_note
+from seamarkd.coordinator.model.saves import outage_note, take_report, take_training, unsaved
+
+
+class RankReports:
+    """Handles the reports of ranks."""
+
+    def __init__(self, cluster: Cluster, quarantine: Quarantine) -> None:
+        self._cluster = cluster
+        self._quarantine = quarantine
+
+    def reported(self, now: float, job: Job, message: WorkerReport) -> list[Effect]:
+        """Records a report. A job that has changed is stored, unless the rank's exit is about to do that."""
+        has_changed = False
+        report = message.report
+        match report:
+            case Note():
+                note = report if report.code else coded_note(report.text)
+                has_changed = add_coded_note(job.notes, job.coded_notes, note)
+            case SaveReport():
+                has_changed = _take_save(now, job, report)
+            case TrainingReport():
+                has_changed = _take_training(job, message.member, report)
+            case ResumeVerdict():
+                has_changed = self._take_verdict(now, job, message, report)
+            case LossReport():
+                job.losses = thinned([*job.losses, *report.losses])
+            case _ if not is_from_latest_process(job, message):
+                pass  # The other reports are about the process itself.
+            case HardwareReport():
+                return self._quarantine.reported(now, job, message.member, report)
+            case DrillReport():
+                _take_drill(job, message, report)
+                has_changed = True
+            case OutageReport():
+                _take_outage(job, message.member, report)
+            case ErrorReport():
+                _take_error(job, report)
+            case BucketReport():
+                job.bucket_failed_in = job.generation
+            case _:
+                assert_never(report)
+        return [persist(job), *self._cluster.notify_followers(job)] if has_changed else []
+
+    def _take_verdict(self, now: float, job: Job, message: WorkerReport, verdict: ResumeVerdict) -> bool:
+        """Records the verdict on a resume. Returns whether it is new."""
+        known = job.processes.get(message.member)
+        # After a restart of the coordinator, the processes of a running job are not known at once.
+        is_replaced = known.incarnation != message.incarnation if known else job.state == "STARTING"
+        incident = job.incidents.before_resume(job.generation - 1 if is_replaced else job.generation)
+        if job.checks.is_known(verdict, incident):
+            return False
+        job.checks = job.checks.with_verdict(verdict, incident, now + self._cluster.unix_offset)
+        self._cluster.counts.verdicts[job.checks.kept[-1].verdict.outcome] += 1
+        return True
+
+
+def is_from_latest_process(job: Job, message: WorkerReport | AbortJob) -> bool:
+    """Whether the message comes from the latest process of its member."""
+    process = job.processes.get(message.member)
+    return process is not None and process.incarnation == message.incarnation
+
+
+def _take_outage(job: Job, member: str, report: OutageReport) -> None:
+    job.outage_errors[member] = report.outage
+    if report.earlier_state:
+        job.earlier_state = report.earlier_state
+        job.tracked = True
+
+
+def _take_error(job: Job, report: ErrorReport) -> None:
+    # These restart in other ways, and have limits of their own.
+    has_own_limits = job.wrapped or job.spec.independent or job.shards is not None
+    if not has_own_limits and not is_in_drill(job):
+        job.restore_errors = job.restore_errors.after(report, job.generation, LEAVE_OUT.read(job.spec.env))
+
+
+def _take_drill(job: Job, message: WorkerReport, report: DrillReport) -> None:
+    if not report.called_off:
+        node = job.processes[message.member].node
+        job.drill = Drill(job.generation, message.member, message.incarnation, report.drill_rank, node, report.step)
+        job.tracked = True
+    elif job.drill is None or 0 < report.step == job.drill.step:
+        job.drill = Drill()
+        add_note(job.notes, NO_DRILL + report.called_off)
+
+
+def _take_training(job: Job, member: str, report: TrainingReport) -> bool:
+    """Records that a run or its emergency checkpoint begins. Returns whether the job's record has changed."""
+    if report.saves < 0:
+        # The worker's command has gone on after the failure of one of its programs.
+        job.outage_errors.pop(member, None)
+    if report.saves < 0 and report.training != next(reversed(job.trainings), None):
+        job.protection.interrupted()
+        job.protection.forget_snapshots()
+    known = job.trainings.get(report.training)
+    take_training(job.trainings, report)
+    # Each host reports the same emergency checkpoint.
+    return report.saves < 0 or job.trainings.get(report.training) != known
+
+
+def _take_save(now: float, job: Job, report: SaveReport) -> bool:
+    """Records a checkpoint or its failure. Returns whether the job's record has changed."""
+    before = unsaved(job.disks)
+    changed = take_report(job.disks, job.trainings, job.incomplete_saves, report)
+    if changed and not report.found and not report.error:
+        job.protection.saved(now, report.step)
+    if note := outage_note(job.notes, before, report, unsaved(job.disks)):
+        add_note(job.notes, note)
+    return changed
