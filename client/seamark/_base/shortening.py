@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 
 LISTED = 8
@@ -10,11 +11,16 @@ LISTED = 8
 NOTE_IN_LOG = "seamark note: "
 """Begins a line in a rank's log which ``seamark run`` does not print."""
 UNPROTECTED = "not protected: "
-"""The prefix of a message saying that a run gets no snapshots. ``seamark status`` shows it as a warning."""
+"""The prefix of a message saying that a run gets no snapshots. Releases up to 0.6.0 search for it."""
 RUN_WITH = ", run the command with "
-"""Precedes the options, in a shell's syntax, that end a message. ``seamark run`` then prints the whole command."""
+"""Precedes the options, in a shell's syntax, that end a message. Releases up to 0.6.0 search for it."""
 WHOLE_LIST = "\nall of them: "
 """Separates a warning that abbreviates a list of names from the complete list."""
+
+
+def run_with(options: Iterable[str]) -> str:
+    """Returns the end of a sentence that suggests adding ``options`` to the command."""
+    return RUN_WITH + shlex.join(options)
 
 
 def without_whole_list(note: str) -> str:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from seamark._base.exceptions import BucketAbort
 from seamark._base.job_settings import PLAIN_CHECKPOINTS
 from seamark._objects.archive import Archive
+from seamark._objects.store import text_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.disk_storage import write_postponed as write_postponed
@@ -23,8 +25,8 @@ def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], st
     directory, error = open_directory(location, 1), ""
     try:
         directory.lock(job, is_checked=False, is_new=own_rank() == 0)
-    except WrongDirectory as problem:
-        error = problem.reason
+    except (WrongDirectory, BucketAbort) as problem:
+        error = text_of(problem)
     if error := next(filter(None, gather(error)), ""):
         return error
     storage = DiskStorage(directory, call, shards, None)

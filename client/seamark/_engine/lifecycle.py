@@ -26,7 +26,7 @@ from time import monotonic, perf_counter
 from typing import Any
 
 from seamark._base.environment import RESUME_FROM
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._base.job_settings import Overhead
 from seamark._engine.drill import prepare_drill
 from seamark._engine.duties import Duties, Duty
@@ -73,6 +73,11 @@ class LoopRecord:
     def how_to_change(self) -> str:
         """The sentence that says how to continue this loop's state with other settings."""
         return "For a new run, name another directory"
+
+    @property
+    def options_to_change(self) -> tuple[str, ...]:
+        """The options of ``seamark run`` that `how_to_change` suggests."""
+        return ()
 
     @property
     def as_parent(self) -> str:
@@ -152,7 +157,7 @@ class Lifecycle:
             run.open(record.directory, entry)
             run.may_go_back, run.parent = record.is_last_saved, record.parent
             if RESUME_FROM in os.environ and record.parent is None:
-                raise RestartAbort(
+                raise RunRefused(
                     f"--resume-from needs a loop or a trainer that --auto-resume protects, and {entry} keeps its own "
                     "state: copy its directory, and give the script the copy"
                 )
@@ -195,7 +200,9 @@ class Lifecycle:
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
-                self.pending = PendingState(found, state, run, record.how_to_change, record.how_to_restart)
+                self.pending = PendingState(
+                    found, state, run, record.how_to_change, record.how_to_restart, record.options_to_change
+                )
                 self._report(LoopEvent.STATE_FOUND)
 
     @contextlib.contextmanager
@@ -364,7 +371,7 @@ class Lifecycle:
         self._report(LoopEvent.GAVE_UP)
         if self.phase is LoopPhase.REFUSED:
             with explained():
-                raise RestartAbort(f"the run in {self._record.directory} can't resume, because {reason}")
+                raise RunRefused(f"the run in {self._record.directory} can't resume, because {reason}")
         if self.phase is LoopPhase.UNPROTECTED:
             self._on_give_up(reason)
 

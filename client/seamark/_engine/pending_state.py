@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batch, Batches, Epoch
@@ -31,6 +31,7 @@ class PendingState:
     Args:
         how_to_change: the sentence that says how to apply settings that the saved ones replace.
         how_to_restart: the clause that says how to discard a state that an earlier job has left, if any.
+        options: the options of ``seamark run`` that ``how_to_change`` suggests.
 
     Attributes:
         saved: Seamark's metadata in the state.
@@ -41,7 +42,13 @@ class PendingState:
     """
 
     def __init__(
-        self, found: Found, objects: TrackedState, run: TrainingRun, how_to_change: str, how_to_restart: str = ""
+        self,
+        found: Found,
+        objects: TrackedState,
+        run: TrainingRun,
+        how_to_change: str,
+        how_to_restart: str = "",
+        options: tuple[str, ...] = (),
     ) -> None:
         self._step, self._state, source = found.step, found.state, found.source
         self.saved = metadata(self._state if isinstance(self._state, dict) else {})
@@ -50,7 +57,7 @@ class PendingState:
         if run.is_of_parent and run.parent:
             self._where = urls.relative(run.parent[0])
         if not found.is_snapshot and "parts" not in self.saved:
-            raise RestartAbort(
+            raise RunRefused(
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
                 "directory of its own"
             )
@@ -63,7 +70,7 @@ class PendingState:
         if run.continues_earlier_run:
             wanted = objects.state.settings.first
             saved = self.saved.get("first_settings", {})
-            name_continuation(self._step, self._where, wanted, saved, how_to_change, how_to_restart)
+            name_continuation(self._step, self._where, wanted, saved, how_to_change, how_to_restart, options)
         else:
             tell_if_alone(f"step {self._step}: restored from {self._where}", log)
 

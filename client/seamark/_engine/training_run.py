@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._base.job_settings import (
     KEPT_SAVES,
     PLAIN_CHECKPOINTS,
@@ -44,7 +44,7 @@ from seamark._engine.save_schedule import EverySeconds, SaveSchedule, SinceSave,
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.step_clock import StepClock
 from seamark._engine.trainings import OpenTraining
-from seamark._objects.store import StoreError
+from seamark._objects.store import StoreError, abort_after
 from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
@@ -237,7 +237,7 @@ class TrainingRun:
             found, self.is_of_parent = read_parent(*self.parent, peers.shards, state.packed), True
         if found and found.step < loaded_step:
             if self.is_of_parent or (self._disk and self._disk.has_gone_back):
-                raise RestartAbort(
+                raise RunRefused(
                     f"--resume-{'from' if self.is_of_parent else 'step'}: the script has loaded its own checkpoint of "
                     f"step {loaded_step}, which is newer than the requested step. Move that checkpoint away"
                 )
@@ -799,10 +799,11 @@ def explained() -> Iterator[None]:
     try:
         yield
     except (Indivisible, StoreError) as error:
-        abort_job(str(error))
-        raise RestartAbort(str(error)) from None
+        ending = RunRefused(str(error)) if isinstance(error, Indivisible) else abort_after(error, str(error))
+        abort_job(ending)
+        raise ending from None
     except RestartAbort as abort:
-        abort_job(abort.reason)
+        abort_job(abort)
         raise
 
 

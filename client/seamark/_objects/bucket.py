@@ -22,7 +22,7 @@ from seamark._base.environment import VERIFY_RUN, WORKER
 from seamark._base.job_settings import BUCKET_TIMEOUT
 from seamark._objects import outages
 from seamark._objects.credentials import bucket_of, environment_for
-from seamark._objects.store import Listing, ObjectStore, StoreError
+from seamark._objects.store import BucketUnreachableError, Listing, ObjectStore, StoreError
 
 HEAD = struct.Struct("<QQ")
 """The message header: the sizes of the JSON and of the data that follow it."""
@@ -39,6 +39,8 @@ _helpers: dict[str, socket.socket] = {}
 """The transfer process of each bucket."""
 _sockets: list[socket.socket] = []
 """The sockets of all transfer processes. Two threads may each have started one for the same bucket."""
+ERRORS = {"missing": FileNotFoundError, "exists": FileExistsError, "unreachable": BucketUnreachableError}
+"""The exception for each kind of answer from the transfer process, if it is not a plain `StoreError`."""
 
 
 class BucketRequest(msgspec.Struct):
@@ -110,7 +112,7 @@ class Bucket(ObjectStore):
                     if self.is_cancelled():
                         raise StoreError(f"{failure}: there is no answer")
                     if time.monotonic() > deadline:
-                        raise StoreError(f"{failure}: {outages.unreachable('there is no answer')}")
+                        raise BucketUnreachableError(f"{failure}: {outages.unreachable('there is no answer')}")
                 answer, data = receive(connection.socket, into)
             except ConnectionError:
                 raise StoreError(f"{failure}: the transfer process has exited") from None
@@ -122,12 +124,10 @@ class Bucket(ObjectStore):
             if kind == RETRYING:
                 self._announce(f"can't be reached: {text}. Seamark keeps trying for {patience:g} s ({BUCKET_TIMEOUT})")
                 kind, text, data = next_reply()
-                if kind != "failed":
+                if kind not in ("failed", "unreachable"):
                     self._announce("can be reached again")
             if kind:
-                raise {"missing": FileNotFoundError, "exists": FileExistsError}.get(kind, StoreError)(
-                    f"{failure}: {text}"
-                )
+                raise ERRORS.get(kind, StoreError)(f"{failure}: {text}")
             return data
 
         return wait

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from seamark._base.files import fsync
 from seamark._objects.outages import unreachable
-from seamark._objects.store import Listing, ObjectStore, StoreError
+from seamark._objects.store import BucketUnreachableError, Listing, ObjectStore, StoreError
 
 DRIVERS = re.compile("rclone|gcsfuse|s3fs|goofys|geesefs|blobfuse|mountpoint-s3")
 CACHING_DRIVERS = ("rclone", "geesefs")
@@ -116,5 +116,5 @@ class Mount(ObjectStore):
         except OSError as error:
             cause = str(error.strerror or error)
             if error.errno in OUTAGE_ERRORS and driver_at(self.location):
-                cause = unreachable(cause)
+                raise BucketUnreachableError(f"can't {action} {self.location}: {unreachable(cause)}") from error
             raise StoreError(f"can't {action} {self.location}: {cause}") from error

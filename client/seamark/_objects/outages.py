@@ -11,8 +11,7 @@ from seamark._objects.credentials import without_secrets
 UNREACHABLE = "the bucket is unreachable"
 """Part of the message of each request that has failed in an outage.
 
-``seamark run`` looks for it in the result of a job, and then exits with a code that schedulers retry. The ranks may
-have another release than that command, so don't reword it.
+Up to 0.6.0, ``seamark run`` looks for it in the result of a job to choose its exit code, so don't reword it.
 """
 LISTENERS: list[Callable[[str], None]] = []
 """The functions that show the user news of a bucket, such as that a request waits for it."""

@@ -6,9 +6,37 @@ import abc
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from seamark._base.exceptions import BucketAbort, RestartAbort
+
 
 class StoreError(OSError):
     """A storage request failed, so the state of the objects is unknown. The message gives the location and cause."""
+
+
+class BucketUnreachableError(StoreError):
+    """A storage request failed in an outage, so a later job may succeed without any change."""
+
+
+class OutageText(str):
+    """The message of a `BucketUnreachableError`, for code that hands errors to other threads and ranks as texts."""
+
+    __slots__ = ()
+
+
+def is_unreachable(error: BaseException | str) -> bool:
+    """Whether ``error``, or the result of `text_of`, comes from an outage of a bucket."""
+    return isinstance(error, BucketUnreachableError | BucketAbort | OutageText)
+
+
+def text_of(error: BaseException) -> str:
+    """Returns the message of ``error``, in a form that `is_unreachable` still recognizes."""
+    text = str(error) or repr(error)
+    return OutageText(text) if is_unreachable(error) else text
+
+
+def abort_after(error: BaseException | str, reason: str, kind: type[RestartAbort] = RestartAbort) -> RestartAbort:
+    """Returns the exception that ends the job after ``error``. It is of this ``kind``, except after an outage."""
+    return BucketAbort(reason) if is_unreachable(error) else kind(reason)
 
 
 class Listing(NamedTuple):

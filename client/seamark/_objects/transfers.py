@@ -123,13 +123,14 @@ def _answer(connection: socket.socket, request: BucketRequest, data: Any) -> tup
                 _regions[bucket] = region
                 continue
         seconds = time.monotonic() - began
+        failure = "unreachable" if found.is_outage else "failed"
         if not found.is_retried or seconds > request.patience:
-            return ("failed", found.message(seconds)), b""
+            return (failure, found.message(seconds)), b""
         if seconds > QUIET_RETRIES and not has_told:
             send(connection, (RETRYING, found.cause))
             has_told = True
         if has_input(connection, random.uniform(pause, 2 * pause)):
-            return ("failed", found.message(seconds)), b""
+            return (failure, found.message(seconds)), b""
         pause, silence = min(2 * pause, LONGEST_PAUSE / 2), LONGEST_SILENCE
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Content, Shard
 
 SMALL = 1 << 20
@@ -73,7 +73,7 @@ def check_divisible(differing: Collection[str], before: int, now: int) -> None:
     """Raises `RestartAbort` if there are objects that differ by rank, because they can't be resharded."""
     names = dict.fromkeys(name.removesuffix(OFFSETS).removesuffix(OPTIMIZED).strip() for name in differing)
     if names:
-        raise RestartAbort(
+        raise RunRefused(
             f"the saved state of {before} ranks can't be resharded for the current {now}, because each had its "
             f"own {', '.join(names)}: continue with the same ranks as before, or name another directory"
         )

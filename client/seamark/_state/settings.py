@@ -123,6 +123,7 @@ def name_continuation(
     saved: Mapping[str, str],
     cure: str = "For a new run, name another directory",
     how_to_restart: str = "",
+    options: tuple[str, ...] = (),
 ) -> None:
     """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
     replaced = [
@@ -131,8 +132,11 @@ def name_continuation(
     settings = f", with its original settings: {some(replaced, '; ')}" if replaced else ""
     text = f"the training continues from step {step}, which is saved in {directory}{settings}"
     text += f"; {how_to_restart}" if how_to_restart else ""
-    # The cure comes last, because it may end with the options for a command.
-    tell_user(f"{text}. {cure}" if replaced else text)
+    if replaced:
+        # The cure comes last, because it may end with the options for a command.
+        tell_user(f"{text}. {cure}", options=options)
+    else:
+        tell_user(text)
 
 
 def _hyperparameters(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Sampler
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._state import megatron
 from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state
@@ -345,7 +345,7 @@ def unsavable(state: Mapping[str, Any]) -> str:
 
 def does_not_fit(where: str, difference: str) -> RestartAbort:
     """Returns the error for a saved state that does not match the script's objects."""
-    return RestartAbort(
+    return RunRefused(
         f"the saved state in {where} does not fit this script: {difference}. Continue with the script that has saved "
         "it, or start again in another directory"
     )

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.job_settings import KEEP_FROZEN, LEAVE_OUT
 from seamark._state.checksums import content_of
 from seamark._state.last_bits import Sketcher, name_other_last_bits
@@ -117,7 +117,7 @@ class UnchangedTensors:
         left_out = own.get("unchanged", {})
         self._checksums = {at: known for at, known in self._checksums.items() if at[1] in left_out.get(at[0], ())}
         for name in filter(None, gather(problem)):
-            raise RestartAbort(
+            raise RunRefused(
                 f"the run can't resume from {where}: the frozen tensor {name} has other values than at the first "
                 "start, and snapshots leave frozen tensors out. Load the same model, with the same seed. For a "
                 f"script that can't, start again with {KEEP_FROZEN}=1. To resume with the new values of this tensor, "

@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 
+from seamark._objects.store import BucketUnreachableError
+from seamark.failures.exceptions import causes
 from seamark.failures.outages import outage_in
 
 
@@ -21,6 +23,10 @@ def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
     # An error here would replace the script's own.
     with suppress(Exception):
         is_failure = not isinstance(error, SystemExit) or error.code
+        if is_failure and any(isinstance(each, BucketUnreachableError) for each in causes(error)):
+            from seamark._worker.connection.notices import report_unreachable_bucket
+
+            report_unreachable_bucket()
         if is_failure and (cause := outage_in(error)):
             # Imported only here: any other exception ends the script without the sockets' import time.
             from seamark._worker.connection.notices import report_outage

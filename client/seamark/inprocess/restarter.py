@@ -168,7 +168,7 @@ class Restarter:
                 return typing.cast(T, self._iterate(function))
         except BaseException as error:
             if isinstance(error, RestartAbort) and self._session.aborted is None:
-                self._session.abort_job(error.reason)
+                self._session.abort_job(error)
             self._components.terminated(self._state)
             raise
 

@@ -6,7 +6,7 @@ import sys
 
 from seamark._auto.phases import REPLAY
 from seamark._auto.run.script_run import current_run
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.errors.hook_errors import has_failed, tell_unprotected
 
@@ -35,8 +35,9 @@ def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     note_found(is_trainer=is_trainer)
     run = current_run()
     if is_trainer and run and run.parent and run.position.phase in REPLAY:
-        abort_job(text := f"--resume-from: this training can't have the state of its parent, because {reason}")
-        raise RestartAbort(text)
+        refusal = RunRefused(f"--resume-from: this training can't have the state of its parent, because {reason}")
+        abort_job(refusal)
+        raise refusal
     tell_unprotected(f"this training runs without auto-resume, because {reason}")
     if run:
         run.leave_unprotected()

@@ -28,8 +28,9 @@ from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.job_settings import SAME_RUN
+from seamark._base.shortening import run_with
 from seamark._engine.pacing import Failures
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
@@ -186,11 +187,12 @@ class RecordedTraining(TrainerRecord):
         if state.variables:
             state.variables.keeps_constants = self.is_edited
         if verdict.is_other_run and not SAME_RUN.read():
-            raise RestartAbort(
+            raise RunRefused(
                 f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
                 f"state is kept. To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start "
                 "again, use --from-scratch, which deletes that state, or another --checkpoint-dir. To start a new run "
-                f"from that state{user_changes.resume_from(self._run_of_state)}"
+                f"from that state{run_with(self.options_to_change)}",
+                self.options_to_change,
             )
         if has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
             user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
@@ -216,7 +218,12 @@ class RecordedTraining(TrainerRecord):
     @property
     def how_to_change(self) -> str:
         """The sentence that says how to continue this loop's state with other settings."""
-        return f"To continue with the new ones, stop this job. After that{user_changes.resume_from(self._run_of_state)}"
+        return f"To continue with the new ones, stop this job. After that{run_with(self.options_to_change)}"
+
+    @property
+    def options_to_change(self) -> tuple[str, ...]:
+        """The options of ``seamark run`` that `how_to_change` suggests."""
+        return user_changes.resume_from_options(self._run_of_state)
 
     def refuse(self) -> None:
         """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
@@ -367,17 +374,21 @@ class RecordedTraining(TrainerRecord):
 
 def _name_finished(name: str) -> None:
     if earlier := finished.latest(name):
+        options = user_changes.resume_from_options(earlier)
         tell_user(
             f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
             "one: --skip-if-finished would exit instead. To train the finished run further, stop this job. After that"
-            + user_changes.resume_from(earlier)
+            + run_with(options),
+            options=options,
         )
 
 
 def _name_unused(directories: Iterable[str]) -> None:
     if found := [*map(urls.relative, sorted(directories, key=directory.saved_at, reverse=True))]:
+        options = user_changes.resume_from_options(found[0])
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
             "arguments or as another task. To resume that run, use its original command. To continue it with this "
-            f"job's arguments, stop this job. After that{user_changes.resume_from(found[0])}"
+            f"job's arguments, stop this job. After that{run_with(options)}",
+            options=options,
         )

@@ -6,7 +6,6 @@ All ranks call these functions together, and rank 0 speaks.
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Mapping
 
 from seamark._auto.files.edits import NAMED
@@ -16,9 +15,9 @@ from seamark._auto.record.parent import Parent
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
 from seamark._base.environment import RESUME_STEP, SKIP_STEPS
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.job_settings import SAME_RUN
-from seamark._base.shortening import RUN_WITH, listed
+from seamark._base.shortening import listed, run_with
 from seamark._base.step_ranges import parse_step_ranges
 from seamark._state.changes import change_of
 from seamark._state.schema import Metadata
@@ -34,9 +33,9 @@ SKIPPED = "skipped steps"
 """The name of the `Note` with the value of ``--skip-steps`` that the user has been told about."""
 
 
-def resume_from(run: str) -> str:
-    """Returns the end of a sentence that suggests a new run from the state in ``run``."""
-    return f"{RUN_WITH}--resume-from {shlex.quote(urls.relative(run))}"
+def resume_from_options(run: str) -> tuple[str, ...]:
+    """Returns the options of ``seamark run`` that start a new run from the state in ``run``."""
+    return "--resume-from", urls.relative(run)
 
 
 def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> None:
@@ -48,14 +47,16 @@ def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> 
     if finding and RESUME_STEP not in os.environ:
         earlier = listed(sorted((each for each in directory.saved_steps(place) if each < step), reverse=True))
         cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)
-        cures += f"To delete Seamark's state and let the script load its own checkpoint{RUN_WITH}--from-scratch"
+        options = ("--from-scratch",)
+        cures += f"To delete Seamark's state and let the script load its own checkpoint{run_with(options)}"
         if goes_back and not SAME_RUN.read():
-            raise RestartAbort(
+            raise RunRefused(
                 f"{finding}, but Seamark's state of step {step} would replace what the script loads. Nothing was "
-                f"changed. To resume from step {step}, set {SAME_RUN}=1. {cures}"
+                f"changed. To resume from step {step}, set {SAME_RUN}=1. {cures}",
+                options,
             )
         if own_rank() == 0:
-            tell_user(f"{finding}, but the run resumes from Seamark's state of step {step}. {cures}")
+            tell_user(f"{finding}, but the run resumes from Seamark's state of step {step}. {cures}", options=options)
     if named := run.edits.visible():
         run.note(NAMED, sorted({*run.notes.get(NAMED, ()), *map(run.record.portable, named)}))
 

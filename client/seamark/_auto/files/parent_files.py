@@ -95,8 +95,9 @@ class ParentFiles:
         except OSError as error:
             if not os.path.lexists(copy):
                 reason = f"the parent's {path} can't be copied before this run changes it ({error}). Make room for it, "
-                abort_job(reason := f"{reason}or give the script another output directory")
-                raise RestartAbort(reason) from None
+                abort = RestartAbort(f"{reason}or give the script another output directory")
+                abort_job(abort)
+                raise abort from None
         finally:
             with contextlib.suppress(OSError):
                 os.unlink(unfinished)

@@ -22,7 +22,7 @@ from seamark._auto.loops.level import Level
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._base.job_settings import Overhead
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.pacing import NEVER
@@ -202,7 +202,7 @@ def missed_inner_loop(script: ScriptRun, level: Level) -> RestartAbort:
 
 def does_not_fit_script(script: ScriptRun, difference: str) -> RestartAbort:
     """Returns the error for a saved position that the script does not reach."""
-    return RestartAbort(
+    return RunRefused(
         f"the saved state in {script.directory} does not fit this script: {difference}. Continue with the script that "
         "has saved it, or remove that directory to start again"
     )

@@ -14,6 +14,7 @@ import traceback
 from seamark._auto.loops.cursor import Cursor
 from seamark._auto.loops.meeting import Meeting
 from seamark._engine.training_run import TrainingRun
+from seamark._objects.store import text_of
 from seamark._torch.group import world_size
 from seamark._worker.errors.hook_errors import has_failed
 from seamark._worker.stops import script_handlers
@@ -48,7 +49,7 @@ def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> 
         error = run.write_apart(place, step, cursor.packed_after_loop)
     except (RuntimeError, OSError) as problem:
         # A rank has died, which the script's next collective shows too.
-        error = str(problem)
+        error = text_of(problem)
     script.ending.note_final_state(step, error)
 
 

@@ -35,7 +35,7 @@ from seamark._auto.loops.meeting import Meeting
 from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
 from seamark._auto.run.script_run import ScriptRun
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY
 from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.lifecycle import Lifecycle
@@ -599,7 +599,7 @@ class Tracker:
             try:
                 self._cursor = Cursor(self._run, self.levels, level, None, self.iterators)
             except Unsupported as reason:
-                raise RestartAbort(f"the run in {self._run.directory} can't resume, because {reason}") from None
+                raise RunRefused(f"the run in {self._run.directory} can't resume, because {reason}") from None
             self._run.begin_training(is_custom_loop=True)
             level.trains, self._has_updated = True, False
             self._open(self._cursor, self._new_lifecycle())

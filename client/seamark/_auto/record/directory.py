@@ -25,6 +25,7 @@ from seamark._base.urls import is_url
 from seamark._objects import saves
 from seamark._objects.archive import CHUNKS, Archive
 from seamark._objects.locations import any_store, store_at
+from seamark._objects.store import abort_after
 from seamark._worker.connection.notices import some, tell_user
 
 LOCK = "lock"
@@ -91,7 +92,7 @@ def in_store(name: str, continued: str) -> str:
     try:
         return continued or finished.current(name) if store_at(name) else name
     except OSError as error:
-        raise RestartAbort(f"it is not known whether the run has a checkpoint: {error}") from None
+        raise abort_after(error, f"it is not known whether the run has a checkpoint: {error}") from None
 
 
 def create(name: str, job: str) -> str:

@@ -24,8 +24,9 @@ from seamark._auto.record import names, stored_records
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._auto.record.stored_records import RecordUploader
 from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._objects.locations import store_at
+from seamark._objects.store import abort_after
 from seamark._worker.host.host_memory import HostMemory
 
 FILES = "record-*.jsonl"
@@ -146,7 +147,7 @@ class _Index(msgspec.Struct):
 E = TypeVar("E", bound=Event)
 
 
-class DamagedRecord(RestartAbort):
+class DamagedRecord(RunRefused):
     """Raised when the run record is unreadable or inconsistent. It aborts the job."""
 
     def __init__(self, path: object, why: str) -> None:
@@ -294,7 +295,7 @@ class RunRecord:
             for name, data in stored_records.read(place).items():
                 self._take(name, data[self._read_up_to.get(name, 0) :])
         except OSError as error:
-            raise RestartAbort(f"it is not known whether the run has a checkpoint: {error}") from None
+            raise abort_after(error, f"it is not known whether the run has a checkpoint: {error}") from None
         except (ValueError, msgspec.ValidationError) as error:
             raise DamagedRecord(place, f"a file can't be read ({error})") from None
 

@@ -29,9 +29,10 @@ from seamark._auto.record.events import (
 )
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.shortening import listed
 from seamark._objects.locations import any_store
+from seamark._objects.store import abort_after
 
 DEAD_END = "no position at the end of training"
 """With a training's number, the name of the `Note` with the step of a final state from which no run can continue."""
@@ -124,14 +125,14 @@ def find_parent(location: str, step: int | None, own: str, record: RunRecord) ->
     try:
         found = _only_candidate(location, own)
     except OSError as error:
-        raise RestartAbort(f"--resume-from: {location} can't be read: {error}") from None
+        raise abort_after(error, f"--resume-from: {location} can't be read: {error}", RunRefused) from None
     loops = found.loops[: max(number for number, (_, steps) in enumerate(found.loops) if steps) + 1]
     if step is not None:
         known = listed(sorted({each for _, steps in loops for each in steps}, reverse=True), 30)
         while loops and step not in loops[-1][1]:
             loops.pop()
         if not loops:
-            raise RestartAbort(
+            raise RunRefused(
                 f"--resume-step: {urls.relative(found.run)} has no checkpoint of step {step} from which a run can "
                 f"continue. Choose one of these steps: {known}"
             )
@@ -148,7 +149,7 @@ def find_parent(location: str, step: int | None, own: str, record: RunRecord) ->
 
 def _only_candidate(location: str, own: str) -> _Candidate:
     if not urls.is_url(location) and not os.path.isdir(location):
-        raise RestartAbort(
+        raise RunRefused(
             f"--resume-from: {location} is not a directory. Name the --checkpoint-dir of the earlier run, or the "
             "directory _seamark-... that its job has printed"
         )
@@ -161,12 +162,12 @@ def _only_candidate(location: str, own: str) -> _Candidate:
         found[frozenset(place for _, steps in each.loops for place in steps.values())] = each
     found.pop(frozenset(), None)
     if not found:
-        raise RestartAbort(
+        raise RunRefused(
             f"--resume-from: {location} has no checkpoint of a run with --auto-resume. A finished run stays only with "
             "--checkpoint-dir or --keep-finished. seamark checkpoints list shows what a directory has"
         )
     if len(found) > 1:
-        raise RestartAbort(f"--resume-from: {location} has several runs. Name one of these: {listed(found.values())}")
+        raise RunRefused(f"--resume-from: {location} has several runs. Name one of these: {listed(found.values())}")
     return found.popitem()[1]
 
 

@@ -17,6 +17,7 @@ from seamark._auto.sync.of_run import Travel
 from seamark._base.exceptions import ABORT_EXIT_CODE
 from seamark._objects.archive import Archive
 from seamark._objects.locations import store_at
+from seamark._objects.store import abort_after
 from seamark._worker.connection.notices import abort_job, report_found, tell_user
 from seamark.checkpointing.saving import writing
 
@@ -62,7 +63,7 @@ class Ending:
         record.add(Note(ENDED), uploads=False)
         self.write_final_state()
         if self._error and store_at(run):
-            _fail(f"its final checkpoint is not saved: {self._error}")
+            _fail("its final checkpoint is not saved", self._error)
         if self._error:
             # A disk that suffices for the script's own files must suffice for the job.
             tell_user(f"the run has finished, but its final checkpoint is not saved: {self._error}")
@@ -73,7 +74,7 @@ class Ending:
             try:
                 self._send_outputs(travel)
             except OSError as error:
-                _fail(f"its last upload has failed: {error}")
+                _fail("its last upload has failed", error)
 
     def keep(self, run: str, states: Sequence[str], travel: Travel | None) -> bool:
         """Marks the run as finished, and deletes what only served to resume it. Call it in the job's last rank.
@@ -94,7 +95,7 @@ class Ending:
                 if finished.is_finished(run):
                     return True
             if _is_upload(run, travel):
-                _fail(f"its last upload has failed: {error}")
+                _fail("its last upload has failed", error)
             tell_user(f"the run has finished, but can't be kept: {error}")
             return False
         with contextlib.suppress(OSError), writing():
@@ -144,8 +145,9 @@ def _flush_files() -> None:
             file.flush()
 
 
-def _fail(why: str) -> NoReturn:
-    abort_job(f"the script has ended, but {why}. The same command resumes the run, and stores its end")
+def _fail(what: str, error: OSError | str) -> NoReturn:
+    reason = f"the script has ended, but {what}: {error}. The same command resumes the run, and stores its end"
+    abort_job(abort_after(error, reason))
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()

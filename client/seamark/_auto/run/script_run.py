@@ -51,10 +51,10 @@ from seamark._base.environment import (
     RESUME_FROM,
     RESUME_STEP,
 )
-from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort, RunRefused
 from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
 from seamark._objects.locations import any_store
-from seamark._objects.store import StoreError
+from seamark._objects.store import StoreError, abort_after
 from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
 from seamark._worker.host import launched
 from seamark._worker.stops import preemption, script_handlers
@@ -172,8 +172,8 @@ class ScriptRun:
                 self._read(number)
             except (RestartAbort, StoreError) as error:
                 self._keeps_state = self.is_refused = True
-                abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
-                abort_job(abort.reason)
+                abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
+                abort_job(abort)
                 raise abort from None
         self.record.rank = launched.own_rank()
 
@@ -234,7 +234,7 @@ class ScriptRun:
             if launched.is_below_launcher() and parent.set_number != number:
                 return []
             if not launched.own_rank() and directory.is_in_use(parent.run):
-                raise RestartAbort(f"--resume-from: a job is still training the run in {parent.run}: stop it first")
+                raise RunRefused(f"--resume-from: a job is still training the run in {parent.run}: stop it first")
             self.parent, self._from_parent = parent, from_parent
         run = self.record.portable(self.directory)
         return [*self.parent.trainings(run), *(self._from_parent or ())] if self.parent else []
@@ -247,7 +247,7 @@ class ScriptRun:
                 if self.travel and restored:
                     self.travel.adopt(self.directory, restored)
             except OSError as error:
-                raise RestartAbort(f"the files of the parent can't be restored: {error}") from None
+                raise abort_after(error, f"the files of the parent can't be restored: {error}") from None
 
     def record_parent(self) -> None:
         """Adds the parent to the record, so that a later job needs none of its files but the checkpoint."""
@@ -261,8 +261,8 @@ class ScriptRun:
         try:
             self.travel.before_write(path)
         except (RestartAbort, StoreError) as error:
-            abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
-            abort_job(abort.reason)
+            abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
+            abort_job(abort)
             raise abort from None
 
     def _check_outputs(self, last_event: float) -> None:
@@ -276,7 +276,7 @@ class ScriptRun:
             f"since this run has stopped, something else has rewritten {some([*map(os.path.relpath, changed)], ', ')}"
         )
         if is_taken and not SAME_RUN.read():
-            raise RestartAbort(
+            raise RunRefused(
                 f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
                 f"{SAME_RUN}=1 if that is harmless. To start again, use --from-scratch"
             )
@@ -493,7 +493,7 @@ class ScriptRun:
             return 0
         self._keeps_state = True
         if not is_job_interrupted():
-            abort_job(f"the run has not finished: {why}")
+            abort_job(RestartAbort(f"the run has not finished: {why}"))
         return ABORT_EXIT_CODE
 
     def _has_missed_state(self) -> bool:

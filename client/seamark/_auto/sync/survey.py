@@ -19,7 +19,7 @@ from seamark._auto.sync.ownership import Ownership
 from seamark._auto.sync.places import Barrier, Barriers, is_forbidden
 from seamark._auto.sync.selection import Selection
 from seamark._base.exceptions import RestartAbort
-from seamark._objects.store import StoreError
+from seamark._objects.store import BucketUnreachableError, StoreError, is_unreachable
 from seamark._worker.connection.notices import some
 
 MOST_NOTES = 6
@@ -50,7 +50,8 @@ class Survey:
         try:
             events = [each for each in self.record.read() if each.program == order.program]
         except RestartAbort as error:
-            raise StoreError(error.reason) from None
+            kind = BucketUnreachableError if is_unreachable(error) else StoreError
+            raise kind(error.reason) from None
         self.journal = Journal(events, self.record.absolute)
         sightings, held.sightings.offset = ledger.write_log.read(held.sightings.offset)
         held.sightings.add(sightings)

@@ -54,7 +54,7 @@ from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable
@@ -78,6 +78,7 @@ from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.host import launched
 from seamark._worker.stops import script_handlers
 from seamark._worker.user_stops import is_job_interrupted
+from seamark.protocol.messages.advice import FOR_NEXT_JOB
 
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
@@ -145,7 +146,7 @@ class TrainerAdapter:
         # With the flag, the run's record leads a later job to the directory.
         is_lost = is_first and not self._script and not TRAINER_DIR.read()
         if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
-            tell_user(advice)
+            tell_user(advice, code=FOR_NEXT_JOB)
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = self.is_between_epochs = False
@@ -169,7 +170,7 @@ class TrainerAdapter:
 
     def __exit__(self, kind: object, error: BaseException | None, frames: object) -> None:
         if isinstance(error, RestartAbort):
-            abort_job(error.reason)
+            abort_job(error)
         self.lifecycle.close(is_exiting=isinstance(error, SystemExit))
         if self._state:
             self.run.close()
@@ -256,7 +257,7 @@ class TrainerAdapter:
     def _continue_parent(self) -> None:
         if not self.saved or not self.saved.get(BETWEEN_EPOCHS):
             with explained():
-                raise RestartAbort(
+                raise RunRefused(
                     f"--resume-from: step {self.run.step} is the state after the trainer's end, which has no position "
                     "in the data. Choose an earlier one with --resume-step: seamark checkpoints list shows the steps"
                 )

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._state.checksums import checksum
 from seamark._state.encoding import bytes_of
 from seamark._state.last_bits import Sketcher, name_other_last_bits
@@ -60,7 +60,7 @@ class FrozenWeights:
         is_same = is_same or (ranks != world_size() and any(map(is_sharded, self._weights)))
         near = [] if is_same else self._with_other_last_bits(sample, sketches)
         if not on_all_ranks(is_same or bool(near)):
-            raise RestartAbort(
+            raise RunRefused(
                 f"the run can't resume from step {step}: its frozen weights differ from the ones that the script has "
                 "just loaded, and snapshots don't include frozen weights. Load the same model, and set a seed before "
                 "creating it. If training changes these weights, add the callback AutoResume(keep_frozen=True)"

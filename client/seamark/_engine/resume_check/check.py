@@ -15,6 +15,7 @@ import torch
 
 from seamark._base import urls
 from seamark._base.environment import STOP_IF_DIFFERENT
+from seamark._base.exceptions import StoppedAsDifferent
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
@@ -233,7 +234,7 @@ class ResumeChecker:
         if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
             self._report(verdict)
         if verdict.outcome == DIFFERS and self._stops:
-            abort_job(_reason_to_stop(verdict))
+            abort_job(StoppedAsDifferent(_reason_to_stop(verdict)))
         else:
             self._snapshots.holds.discard(HOLD)
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import torch
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.user_code import is_users_class
 from seamark._state.known_losses import note_lost
 from seamark._state.random_numbers import is_generator, set_state
@@ -325,7 +325,7 @@ class Variables:
         self._lost = [*names, *as_made]
         self.restored_names = tuple(n for n in dict.fromkeys(map(shown, _paths_in(saved))) if n not in self._lost)
         if second.has_lost_weights and names:
-            raise RestartAbort(
+            raise RunRefused(
                 f"the run can't resume, because the weights in {some(names, ', ')} can't be restored: the script has "
                 "to create the same objects before its loop as when the state was saved. The saved state is kept"
             )

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from seamark._base import urls
 from seamark._base.free_memory import free_bytes
 from seamark._base.job_settings import KEEP_HOURS, SAVE_TIMEOUT
+from seamark._objects.store import text_of
 from seamark._state.layout import Fingerprint, Layout
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
@@ -384,7 +385,7 @@ class DiskStorage(Storage):
                             self._last[1] or f"step {step} in {self._directory.path} was written by a different attempt"
                         )
             except (CheckpointError, OSError) as error:
-                why = self._last[1] or str(error)
+                why = self._last[1] or text_of(error)
         return self._agree_on_error(step, why)
 
     # --- the parts -----------------------------------------------------------------------------------------
@@ -502,7 +503,7 @@ class DiskStorage(Storage):
             self._last, self.ended = (step, ""), time.monotonic()
             self._keep_time()
         except Exception as error:  # a thread in the background has no caller that could report it
-            self._last, self.ended = (step, str(error) or repr(error)), time.monotonic()
+            self._last, self.ended = (step, text_of(error)), time.monotonic()
             if self._directory.streaming.is_cancelled:
                 return
         if not self.reports:

@@ -16,12 +16,13 @@ from typing import Any
 import msgspec
 import torch
 
+from seamark._base.exceptions import RestartAbort
 from seamark._objects import chunks, saves
 from seamark._objects.archive import CHUNKS, FEW_PARTS, JOBS, Archive, TakenOver
 from seamark._objects.chunks import ChunkedFile, DamagedObject, Piece
 from seamark._objects.locations import OF_FILES, check_access, store_at
 from seamark._objects.saves import Upload
-from seamark._objects.store import ObjectStore
+from seamark._objects.store import ObjectStore, abort_after
 from seamark._state.encoding import HealingError, memory_of, pack, unpack
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk.directory import KEPT, Directory
@@ -89,7 +90,7 @@ class ObjectDirectory(StateDirectory):
                 check_access(self.store)
                 self._archive.take_over()
         except OSError as error:
-            raise WrongDirectory(str(error)) from None
+            raise abort_after(error, str(error), WrongDirectory) from None
         if self.store.has_write_back_cache:
             tell_user(
                 f"{self.path} is a FUSE mount with a write-back cache, so a checkpoint may not be uploaded yet when "
@@ -229,7 +230,8 @@ class ObjectDirectory(StateDirectory):
             self._archive.publish(upload, header, pieces, self.kept, check)
             self._untidy = upload if upload.parts > FEW_PARTS else None
         except TakenOver as error:
-            abort_job(f"{error}, so this job stops. To run both, give each its own checkpoint directory")
+            reason = f"{error}, so this job stops. To run both, give each its own checkpoint directory"
+            abort_job(RestartAbort(reason))
             raise
         finally:
             self.look_again()

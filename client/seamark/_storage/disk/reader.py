@@ -7,7 +7,7 @@ import sys
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, RunRefused
 from seamark._state.layout import check_divisible, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata
@@ -27,7 +27,7 @@ log = logging.getLogger("seamark.live")
 LIKELY_CAUSE = "Probably the hosts don't share the directory, and the other parts are on a host of an earlier run"
 
 
-class MissingPart(RestartAbort):
+class MissingPart(RunRefused):
     """Aborts the job because checkpoint parts are lost.
 
     The run would otherwise resume from a much older step and overwrite the remaining parts of later checkpoints.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.shortening import listed
 from seamark._objects.saves import ROLLBACK
 from seamark._state.schema import Shard
@@ -35,7 +35,7 @@ def roll_back(directory: StateDirectory, reader: StateReader, template: Template
             if steps
             else "Is this the same command that started the run?"
         )
-        raise RestartAbort(f"--resume-step: {directory.path} has no usable checkpoint of step {step}. {others}")
+        raise RunRefused(f"--resume-step: {directory.path} has no usable checkpoint of step {step}. {others}")
     return found
 
 
@@ -43,7 +43,7 @@ def read_parent(location: str, step: int, shards: Sequence[Shard], template: Tem
     """Loads a checkpoint of another run, and changes nothing in its directory. Collective."""
     if found := StateReader(open_directory(location), list(shards)).read_newest(template, only=step):
         return found
-    raise RestartAbort(
+    raise RunRefused(
         f"--resume-from: the checkpoint of step {step} in {location} is gone, incomplete or damaged, and this run has "
         "none of its own yet. Choose another with --resume-step: seamark checkpoints list --verify shows the steps"
     )

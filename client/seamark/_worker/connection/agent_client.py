@@ -134,6 +134,9 @@ def deliver(worker: WorkerEnvironment, message: Message, timeout_ms: int) -> boo
     ):
         if isinstance(message, WorkerReport):
             return _deliver_report(agent, worker, message, timeout_ms)
+        if TAKES_REPORTS not in os.environ:
+            # The agent may be of release 0.1.0. A coordinator finds the code of an abort in its text.
+            message = message.for_first_release()
         return _send_with_receipt(agent, worker, message, timeout_ms)
     return None
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from seamark._base import urls
 from seamark._base.environment import WorkerEnvironment
-from seamark._base.exceptions import MissingEnvironmentError
+from seamark._base.exceptions import BucketAbort, MissingEnvironmentError, RestartAbort, RunRefused, StoppedAsDifferent
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
@@ -96,12 +96,27 @@ def print_line(text: str) -> None:
         print(f"seamark: {text}", file=sys.stderr, flush=True)
 
 
-def abort_job(reason: str) -> None:
-    """Asks the agent to end the job without a restart. Logs ``reason`` as a warning if no agent answers."""
+def abort_job(abort: RestartAbort) -> None:
+    """Asks the agent to end the job without a restart. Logs the reason as a warning if no agent answers."""
     from seamark.protocol.messages import AbortJob
 
-    if not hand_over(AbortJob, reason=_sendable(reason)):
-        _warn(reason)
+    code, options = advice_of(abort)
+    if not hand_over(AbortJob, reason=_sendable(abort.reason), code=code, options=options):
+        _warn(abort.reason)
+
+
+def advice_of(abort: RestartAbort) -> tuple[str, tuple[str, ...]]:
+    """Returns the ``code`` and ``options`` of the ``AbortJob`` for an exception. Its class decides, never its text."""
+    from seamark.protocol.messages import advice
+
+    match abort:
+        case RunRefused():
+            return advice.REFUSED, _sendable_options(abort.options)
+        case StoppedAsDifferent():
+            return advice.STOPPED_AS_DIFFERENT, ()
+        case BucketAbort():
+            return advice.BUCKET_UNREACHABLE, ()
+    return advice.OTHER_END, ()
 
 
 def blame_host(evidence: str) -> None:
@@ -169,6 +184,13 @@ def report_outage(error: str, earlier_state: str) -> None:
     from seamark.protocol.messages.reports import OutageReport
 
     send_report(OutageReport(_sendable(error), _name(earlier_state)))
+
+
+def report_unreachable_bucket() -> None:
+    """Reports that this process is ending because the job's own bucket did not answer."""
+    from seamark.protocol.messages.reports import BucketReport
+
+    send_report(BucketReport())
 
 
 def report_drill(*, rank: int = 0, step: int = 0, called_off: str = "") -> bool:

@@ -27,7 +27,7 @@ from seamark._base.scheduling import be_prompt
 from seamark._base.shortening import shortened
 from seamark._base.timers import next_beat
 from seamark._worker.connection.agent_client import AgentClient, Outbox
-from seamark._worker.connection.notices import hand_over
+from seamark._worker.connection.notices import advice_of, hand_over
 from seamark._worker.errors.error_report import TEXT_LIMIT
 from seamark.protocol.codec import encode, expect
 from seamark.protocol.messages import (
@@ -198,12 +198,14 @@ class Session:
         """Report a change of the job's shared state."""
         self._post(SharedState(*self._me, version, text))
 
-    def abort_job(self, reason: str) -> None:
+    def abort_job(self, abort: RestartAbort) -> None:
         """End the whole job."""
-        sentence = shortened(without_passwords(reason), TEXT_LIMIT) or "RestartAbort"
+        sentence = shortened(without_passwords(abort.reason), TEXT_LIMIT) or "RestartAbort"
+        code, options = advice_of(abort)
         # Otherwise the end of this process may overtake the reason.
-        if not hand_over(AbortJob, reason=sentence):
-            self._post(AbortJob(*self._me, sentence))
+        if not hand_over(AbortJob, reason=sentence, code=code, options=options):
+            message = AbortJob(*self._me, sentence, code, options)
+            self._post(message.for_first_release() if self._first_release else message)
 
     def close(self) -> None:
         """Send what is left and end the thread. Its socket and descriptors are closed when this returns.

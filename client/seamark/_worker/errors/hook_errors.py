@@ -17,11 +17,12 @@ from contextlib import AbstractContextManager
 from typing import cast
 
 from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME, SKIP_STEPS
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.stops.drill_stage import call_off_drill
+from seamark.protocol.messages.advice import NOT_PROTECTED
 
 LONGEST_ERROR = 200
 
@@ -40,9 +41,10 @@ def has_failed() -> bool:
 def tell_unprotected(text: str) -> None:
     """Warns that a run gets no snapshots. With ``--require-resume``, raises RestartAbort to end the job instead."""
     if REQUIRE_RESUME in os.environ:
-        abort_job(reason := f"--require-resume has stopped the job. Without that option, it would warn: {text}")
-        raise RestartAbort(reason)
-    tell_user(UNPROTECTED + text + ". --skip-steps has no effect" * (SKIP_STEPS in os.environ))
+        refusal = RunRefused(f"--require-resume has stopped the job. Without that option, it would warn: {text}")
+        abort_job(refusal)
+        raise refusal
+    tell_user(UNPROTECTED + text + ". --skip-steps has no effect" * (SKIP_STEPS in os.environ), code=NOT_PROTECTED)
     call_off_drill("the run is not protected")
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from seamark._base.oom_kills import OomKills
 from seamark._worker.user_stops import QUIT_REASON
-from seamark.protocol.messages import AbortJob
+from seamark.protocol.messages import OTHER_END, AbortJob
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.orphans import Orphan
@@ -92,7 +92,7 @@ class Exits:
             worker.close()
             if status != 0 and has_flag(running.memory, DEBUGGER_QUIT):
                 # Also if this is another rank, which may fail before the one with the debugger has exited.
-                self._perform([ToCoordinator(AbortJob(job, ended.slot, ended.incarnation, QUIT_REASON))])
+                self._perform([ToCoordinator(AbortJob(job, ended.slot, ended.incarnation, QUIT_REASON, OTHER_END))])
         if not running.workers:
             running.emptied.set()
         path = running.logs.pop(ended.incarnation, None)

@@ -15,6 +15,7 @@ from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from seamark._worker.activity.progress import InHand
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import (
+    OTHER_END,
     OTHER_NOTE,
     AbortJob,
     Acknowledged,
@@ -405,7 +406,7 @@ class Workers:
 def hung_at_exit(job: str, member: str, incarnation: str, what: str, *, incomplete: bool) -> list[Effect]:
     """Reports a destructor that hung. With ``incomplete`` output, aborts the job, since a retry would fail too."""
     if incomplete:
-        return [ToCoordinator(AbortJob(job, member, incarnation, f"it {what}"))]
+        return [ToCoordinator(AbortJob(job, member, incarnation, f"it {what}", OTHER_END))]
     return [note(job, member, incarnation, f"rank {member.rpartition('/')[2]} {what}")]
 
 

@@ -14,7 +14,8 @@ from seamark._base import urls
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, COMMAND, JOB_FILES
 from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS, KEEP_COMPILE_CACHE, KEEP_FINISHED
 from seamark._base.setting_types import JobSetting
-from seamark._objects import credentials, outages
+from seamark._objects import credentials
+from seamark._objects.store import is_unreachable
 from seamarkd.cli import job_history
 from seamarkd.exit_codes import ABORTED, UNREACHABLE
 from seamarkd.remote.errors import CommandError
@@ -88,7 +89,7 @@ def finished_run(argv: Sequence[str], env: Mapping[str, str], checkpoint_dir: st
                 jobs = job_history.read(history, f"{names.checksum((identity, given or os.getcwd())):08x}")
                 return urls.relative(place) if any(job.has_finished_run for job in jobs) else ""
     except OSError as error:
-        code = UNREACHABLE if outages.UNREACHABLE in str(error) else ABORTED
+        code = UNREACHABLE if is_unreachable(error) else ABORTED
         raise CommandError(f"it is not known whether the run has finished: {error}", code) from None
     return urls.relative(place)
 

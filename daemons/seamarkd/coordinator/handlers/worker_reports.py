@@ -6,8 +6,8 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
-from seamark._objects.outages import UNREACHABLE
 from seamark.protocol.messages import (
+    BUCKET_UNREACHABLE,
     IN_MEMORY,
     ON_OTHER_HOST,
     AbortJob,
@@ -22,6 +22,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.older_releases import coded_abort
 from seamarkd.common.timeline import pause
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
 from seamarkd.coordinator.handlers.failures import Failures, has_finished
@@ -188,12 +189,16 @@ class WorkerReports:
 
     def abort(self, now: float, job: Job, report: AbortJob) -> list[Effect]:
         """Aborts the whole job at a worker's request."""
+        report = coded_abort(report)
+        is_outage = report.code == BUCKET_UNREACHABLE
+        if is_outage and job.state != "STOPPING":
+            job.bucket_failed_in = job.generation
         rank = report.member.rpartition("/")[2]
         result = f"rank {rank} asked for the end of the job: {report.reason}"
         if job.state == "STOPPING":
             return self._abort_suspending(now, job, result)
         is_first_start = job.generation == 0 and not job.last_step_at
-        if UNREACHABLE in report.reason and not is_first_start and has_trained(job) and outage_timeout_of(job):
+        if is_outage and not is_first_start and has_trained(job) and outage_timeout_of(job):
             # The job's own bucket may come back like any other storage. A new job leaves the retry to its scheduler.
             if job.state not in ("STARTING", "RUNNING") or not is_from_latest_process(job, report):
                 return []

@@ -141,7 +141,7 @@ def test_an_attempt_to_interrupt_the_function_is_repeated_if_it_raises(agent: zm
 
 def test_a_job_is_aborted_however_long_the_reason_is(agent: zmq.Socket[bytes]) -> None:
     session = Session(worker(agent), lambda iteration: True, lambda: None, TURN)
-    session.abort_job(20_000 * "x")
+    session.abort_job(RestartAbort(20_000 * "x"))
     while not isinstance(message := decode(agent.recv_multipart()[1:]), AbortJob):
         pass
     session.close()
@@ -180,7 +180,7 @@ def test_without_a_wrapper_the_agent_gets_the_reason_of_an_abort(agent: zmq.Sock
     who = worker(agent)
     monkeypatch.setattr(WorkerEnvironment, "read", lambda: who)
     monkeypatch.setattr("seamark._worker.connection.notices.ANSWER_TIMEOUT_MS", 30_000)
-    (aborting := threading.Thread(target=abort_job, args=("diverged",))).start()
+    (aborting := threading.Thread(target=abort_job, args=(RestartAbort("diverged"),))).start()
     message, hello = agent.recv_multipart(), agent.recv_multipart()
     agent.send_multipart(hello)
     aborting.join()

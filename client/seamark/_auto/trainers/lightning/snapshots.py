@@ -31,7 +31,7 @@ from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.lightning import loop as inside
 from seamark._auto.trainers.lightning.data import Loaders
 from seamark._auto.trainers.lightning.files import Files
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RunRefused
 from seamark._base.patching import replaced, wrapped
 from seamark._base.urls import is_url
 from seamark._engine.training_run import explained
@@ -230,7 +230,7 @@ class FitLoop:
         if self._left_out and adapter.saved is None:
             cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
             with explained():
-                raise RestartAbort(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
+                raise RunRefused(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
         self._is_on, self._saved = True, adapter.saved
         self._stepped = [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]
         self._first_hyperparameters = self._hyperparameters()
