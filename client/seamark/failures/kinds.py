@@ -5,11 +5,14 @@ A worker classifies the exception that it raised, and the coordinator applies th
 
 from __future__ import annotations
 
+import re
 from typing import Literal, TypeGuard, get_args
 
 Kind = Literal["spot_preemption", "poison_input", "oom", "transient", "timeout", "hardware", "unknown"]
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
+PEER_IS_GONE = re.compile(r"gloo/transport.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
+"""Matches the Gloo or NCCL error with which a process without the wrapper exits after another rank has died."""
 
 
 def is_kind(word: object) -> TypeGuard[Kind]:

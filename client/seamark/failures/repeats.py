@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import re
-
 from seamark.failures.exceptions import causes
-
-_AFTER = re.compile(r"raised after \d+ steps?")
 
 
 def may_pass(error: BaseException) -> bool:
@@ -18,10 +14,5 @@ def may_pass(error: BaseException) -> bool:
 
 
 def after(steps: int) -> str:
-    """Returns the line appended to an exception's text to mark it as caused by the training function itself."""
+    """Returns the line that ends the text of such an exception. Daemons up to 0.6.0 search for it."""
     return f"raised after {steps} {'step' if steps == 1 else 'steps'}"
-
-
-def is_own(text: str) -> bool:
-    """Whether the text of an exception ends with the line from ``after``."""
-    return _AFTER.fullmatch(text.rpartition("\n")[2]) is not None

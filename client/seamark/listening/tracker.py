@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+from seamark.protocol.cause_codes import without_reporter
 from seamark.protocol.messages import (
     RANKS,
     Cause,
@@ -287,7 +288,7 @@ class FailureTracker:
         if len(job.seen) > SEEN_KEPT:
             del job.seen[next(iter(job.seen))]
         if self._group in (None, event.group):
-            deliver.append(event)
+            deliver.append(without_reporter(event))
 
     def _alive(self, job: _Job, group: str, member: str, incarnation: str, place: MemberPlace | None = None) -> None:
         job.members[group, member] = incarnation

@@ -1,4 +1,4 @@
-"""Detector names and cause texts by which daemons classify a ``Failure``, such as a lost node or a job-wide hang.
+"""Detector names and questions by which daemons classify a ``Failure``, such as a lost node or a job-wide hang.
 
 A failure with the cause ``node`` may also be the report of an agent whose node drains, or be ``CUT_OFF`` or
 ``QUARANTINE``.
@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import re
 
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause, Failure
+from seamarkd.common.older_releases import coded_cause
 
 MISSED_HEARTBEATS = "missed heartbeats"
 NEVER_HEARD = "never heard"
@@ -28,51 +30,59 @@ FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
 """Detectors for node losses that no lighthouse observed, and that therefore happened some time before detection."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}
 IS_GONE = "is gone"
-"""The end of the cause text of a node that is only silent. If there is evidence of its loss, that follows."""
+"""The end of the cause text of a node that is only silent. Daemons up to 0.6.0 search for it."""
 UNKNOWN = "unknown"
 """The incarnation of a lost process that no agent has announced."""
 NO_RANK_WORKS = "no rank makes progress"
-"""Prefix of the cause text of a job-wide hang. The reporting rank is merely the last one, not the culprit."""
-BAD_STEP = "seamark.snapshots.verdicts.BadStep:"
-"""Name of the exception that rolls all ranks back after a bad step, as it appears in a cause text."""
+"""Prefix of the cause text of a job-wide hang. Daemons up to 0.6.0 search for it."""
+BAD_STEP = f"{cause_codes.BAD_STEP_CLASS}:"
+"""Begins the last line of the traceback of the exception that rolls all ranks back after a bad step."""
 A_DRILL = "drill: "
-"""Prefix of the cause text of the kill by ``seamark run --drill``."""
+"""Prefix of the cause text of the kill by ``seamark run --drill``. Commands up to 0.6.0 search for it."""
 PLANNED = frozenset({"joined", "left", "discarded"})
 """The cause kinds of planned restarts, which do not count as faults."""
-_PEER_IS_GONE = re.compile(r"gloo/transport.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
-"""Matches the Gloo or NCCL error with which a process without the wrapper exits after another rank has died."""
+_BAD_STEP_MESSAGE = re.compile(rf"(?:[^:]* code \d+: )?{re.escape(BAD_STEP)}(.*)")
+
+
+def code_of(cause: Cause) -> str:
+    """Returns the code of a cause of any release."""
+    return coded_cause(cause).code
 
 
 def follows_from_peer(cause: Cause) -> bool:
     """Whether the error only says that another rank is gone."""
-    return cause.communication or (cause.kind == "exit" and _PEER_IS_GONE.search(cause.text) is not None)
+    return cause.communication or code_of(cause) == cause_codes.PEER_GONE
 
 
 def hangs_with_its_job(failure: Failure) -> bool:
     """Whether the whole job hangs, and not only this rank."""
-    cause = failure.cause
-    return failure.kind == "faulted" and cause.kind == "hang" and cause.text.startswith(NO_RANK_WORKS)
+    return failure.kind == "faulted" and code_of(failure.cause) == cause_codes.JOB_HANG
 
 
 def is_only_silent(failure: Failure) -> bool:
     """Whether a node was declared lost for no other reason than its silence."""
-    is_unheard = failure.cause.kind == "node" and failure.detector in (MISSED_HEARTBEATS, NEVER_HEARD)
-    return is_unheard and failure.cause.text.endswith(IS_GONE)
+    return failure.detector in (MISSED_HEARTBEATS, NEVER_HEARD) and code_of(failure.cause) == cause_codes.ONLY_SILENT
 
 
 def is_bad_step(cause: Cause) -> bool:
     """Whether the cause is a rollback after a bad step. Which rank reports it first says nothing about its host."""
-    return cause.kind in ("exception", "exit") and bool(bad_step_in(cause.text))
+    return code_of(cause) == cause_codes.BAD_STEP
 
 
 def bad_step_in(text: str) -> str:
-    """Returns the message of the BadStep exception in the first line of ``text``, or an empty string."""
-    return text.partition("\n")[0].partition(BAD_STEP)[2].strip()
+    """Returns the message of the exception in the text of a cause for which `is_bad_step` holds, for display."""
+    found = _BAD_STEP_MESSAGE.match(text)
+    return found[1].strip() if found else ""
 
 
 def is_drill(cause: Cause) -> bool:
     """Whether the cause is the kill by ``seamark run --drill``."""
-    return cause.kind == "injected" and cause.text.startswith(A_DRILL)
+    return code_of(cause) == cause_codes.DRILL
+
+
+def is_own(cause: Cause) -> bool:
+    """Whether the cause is an exception of the wrapped function that comes again unless the function gets further."""
+    return coded_cause(cause).is_own
 
 
 def is_planned(failure: Failure) -> bool:

@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH, UNPROTECTED, without_whole_list
-from seamark.protocol import messages
-from seamark.protocol.messages import AbortJob, Incident, JobStatus, Note, SavingStep, advice
+from seamark.failures.kinds import PEER_IS_GONE
+from seamark.protocol import cause_codes, messages
+from seamark.protocol.messages import AbortJob, Cause, Incident, JobStatus, Note, SavingStep, advice
 from seamarkd.common import last_lines
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.common.outcomes import after_quorum
@@ -22,6 +23,51 @@ from seamarkd.common.outcomes import after_quorum
 
 _BUCKET_IS_UNREACHABLE = "the bucket is unreachable"
 _REFUSAL = re.compile(f"--resume-(step|from)|{RUN_WITH}|can't be resharded")
+_EXITED = re.compile(r"(had started rank [^,]*, which )?exited with code \d+: ")
+_NO_STORE = re.compile(r"^(\w+\.)*StoreUnreachableError\b", re.MULTILINE)
+_RAISED_AFTER = re.compile(r"raised after \d+ steps?")
+
+
+def coded_cause(cause: Cause) -> Cause:
+    """Returns a cause with its ``code`` and ``is_own``. It may also be a stored one, or have passed release 0.1.0."""
+    if cause.code:
+        return cause
+    is_own = cause.kind == "exception" and _RAISED_AFTER.fullmatch(cause.text.rpartition("\n")[2]) is not None
+    return replace(cause, code=_code_in(cause) or cause_codes.OTHER, is_own=is_own)
+
+
+def _code_in(cause: Cause) -> str:
+    text = cause.text
+    match cause.kind:
+        case "hang" if text.startswith("no rank makes progress"):
+            return cause_codes.JOB_HANG
+        case "node" if text.endswith("is gone"):
+            return cause_codes.ONLY_SILENT
+        case "injected" if text.startswith("drill: "):
+            return cause_codes.DRILL
+        case "signal" if text.endswith("because its host had no memory left"):
+            return cause_codes.NO_MEMORY
+        case "exception":
+            return _code_of_exception(text)
+        case "exit" if PEER_IS_GONE.search(text):
+            return cause_codes.PEER_GONE
+        case "exit" if exited := _EXITED.match(text):
+            return _code_of_exception(text[exited.end() :]) or cause_codes.UNCAUGHT
+    return ""
+
+
+def _code_of_exception(text: str) -> str:
+    first = text.partition("\n")[0]
+    if is_older_bucket_error(first):
+        return cause_codes.NO_BUCKET
+    if _NO_STORE.search(text):
+        return cause_codes.NO_STORE
+    return cause_codes.BY_CLASS.get(first.partition(":")[0], "")
+
+
+def is_older_bucket_error(exception: str) -> bool:
+    """Whether the class and message in ``exception`` show an outage of a bucket, for which there was no class."""
+    return exception.startswith("seamark._objects.store.StoreError: ") and _BUCKET_IS_UNREACHABLE in exception
 
 
 def coded_note(text: str) -> Note:

@@ -9,7 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from seamark._base.environment import SAVE_PERIODS
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import shortened, without_full_stop
+from seamark.failures.kinds import PEER_IS_GONE
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause
+from seamarkd.common.older_releases import is_older_bucket_error
 
 ABORT_EXIT_CODE = 130
 """Exit code of a worker that raised RestartAbort. The job ends without a restart."""
@@ -102,21 +105,36 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
         oom_kill: the kernel has killed it for lack of memory.
     """
     if status == UNKNOWN_STATUS:
-        return Cause(kind="exit", status=status, text="exit status unknown: its fork server was killed first")
+        return Cause("exit", status, "exit status unknown: its fork server was killed first", code=cause_codes.OTHER)
     if status == NOT_STARTED:
-        return Cause(kind="exit", status=status, text="could not be started")
+        return Cause("exit", status, "could not be started", code=cause_codes.OTHER)
     if UNFINISHED in log_tail[-3:]:
-        return Cause(kind="exit", status=status, text=UNFINISHED)
+        return Cause("exit", status, UNFINISHED, code=cause_codes.OTHER)
     rank = next((line.removeprefix(LAUNCHED_RANK) for line in log_tail[-3:] if line.startswith(LAUNCHED_RANK)), "")
     whose = rank and f"had started rank{rank}, which "
     if status < 0:
-        why, whose = f", {NO_MEMORY}" if oom_kill else "", whose and f"{whose}was "
-        return Cause(kind="signal", status=-status, text=f"{whose}killed by {signal_name(-status)}{why}")
+        killed = f"{whose}{whose and 'was '}killed by {signal_name(-status)}"
+        if oom_kill:
+            return Cause("signal", -status, f"{killed}, {NO_MEMORY}", code=cause_codes.NO_MEMORY)
+        return Cause("signal", -status, killed, code=cause_codes.OTHER)
+    raised = exception_in(log_tail) if status == UNCAUGHT_EXCEPTION else ""
     recorded = next((line for line in log_tail[-2:] if line.startswith(RECORDED_ERROR)), "")
     error = recorded.removeprefix(RECORDED_ERROR).strip()
-    if not error and status == UNCAUGHT_EXCEPTION:
-        error = shortened(exception_in(log_tail), LONGEST_EXCEPTION)
-    return Cause(kind="exit", status=status, text=f"{whose}exited with code {status}{error and ': '}{error}")
+    # An error file names a class without its module, so only the traceback shows Seamark's own exceptions.
+    code = _own_code(raised)
+    if code or not error:
+        error = shortened(raised, LONGEST_EXCEPTION)
+    if not error:
+        return Cause("exit", status, f"{whose}exited with code {status}", code=cause_codes.OTHER)
+    code = code or (cause_codes.PEER_GONE if PEER_IS_GONE.search(error) else cause_codes.UNCAUGHT)
+    return Cause("exit", status, f"{whose}exited with code {status}: {error}", code=code)
+
+
+def _own_code(exception: str) -> str:
+    """Returns the code for the last line of a traceback if its class is one of Seamark's, and else an empty string."""
+    if is_older_bucket_error(exception):
+        return cause_codes.NO_BUCKET
+    return cause_codes.BY_CLASS.get(exception.partition(":")[0], "")
 
 
 def signal_name(number: int) -> str:

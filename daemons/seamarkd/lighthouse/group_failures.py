@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from seamark._base.shortening import listed
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
 from seamarkd.common.detectors import COORDINATOR, IS_GONE, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
@@ -129,13 +130,15 @@ class GroupFailures:
     ) -> list[Effect]:
         what = {REBOOTED: "has rebooted", COORDINATOR: "has left the job"}.get(detector, IS_GONE)
         what += f": {evidence}" if evidence else ""
+        is_only_silent = detector not in (REBOOTED, COORDINATOR) and not evidence
+        code = cause_codes.ONLY_SILENT if is_only_silent else cause_codes.OTHER
         report = MemberLost(
             request=0,
             job=self._group.job,
             generation=self._group.membership.generation,
             member=state.slot.member,
             incarnation=incarnation,
-            cause=Cause(kind="node", text=f"node {state.slot.node} {what}"),
+            cause=Cause(kind="node", text=f"node {state.slot.node} {what}", code=code),
             occurred_at=-1.0,
             detected_at=now,
             detector=detector,

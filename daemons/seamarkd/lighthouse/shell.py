@@ -17,7 +17,7 @@ from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
 from seamark.protocol.keys import Key
 from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
+from seamark.protocol.messages import FailureEvent, Message, PrepareFailed, QuorumEvent, Roster, Snapshot, StatusRequest
 from seamark.protocol.sockets import bind, encrypted, make_socket
 from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
@@ -91,6 +91,8 @@ class LighthouseShell:
             authenticator.when_revoked(self._reconnect_subscribers)
         self._loop = asyncio.get_running_loop()
         self._closed = False
+        self._has_first_release_peer = False
+        """Whether release 0.1.0 has asked for more than the status. Each subscriber also sends requests."""
         self._coordinator = b""
         """The route of the coordinator, once it has announced a job."""
         self._extra_ticks: set[int] = set()
@@ -192,6 +194,8 @@ class LighthouseShell:
                 status = status.for_first_release()
             self._requests.send(status, route)
             return
+        if not self._has_first_release_peer:
+            self._has_first_release_peer = not takes_new_fields(self._requests.sender_release)
         if isinstance(message, Roster) and message.submission:
             self._coordinator = route if takes_new_fields(self._requests.sender_release) else b""
         self._perform(self.core.handle(time.monotonic(), route, message))
@@ -231,15 +235,21 @@ class LighthouseShell:
         for effect in effects:
             match effect:
                 case Send(to, message):
-                    self._requests.send(message, to)
+                    self._requests.send(self._for_all_peers(message), to)
                 case Publish(job, message):
-                    self._events.send(message, topic(job))
+                    self._events.send(self._for_all_peers(message), topic(job))
                 case Probe(node, address):
                     self._spawn(self._probe_node(node, address, self.core.nodes.nodes[node].incarnation))
                 case ProbeMember():
                     self._spawn(self._probe_member(effect))
                 case Wake(after):
                     self._tick_at(math.ceil((self._loop.time() + after) / EXTRA_TICK))
+
+    def _for_all_peers(self, message: Message) -> Message:
+        """Leaves out the codes of causes if a subscriber may refuse them. All subscribers get the same event."""
+        if self._has_first_release_peer and isinstance(message, FailureEvent | QuorumEvent | Snapshot):
+            return message.for_first_release()
+        return message
 
     def _tick_at(self, number: int) -> None:
         if number not in self._extra_ticks:

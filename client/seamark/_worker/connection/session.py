@@ -177,7 +177,8 @@ class Session:
     def faulted(self, iteration: int, cause: Cause, at: float) -> None:
         """Report that the function has raised. The report has been sent when this returns."""
         self._sent.clear()
-        self._post(MemberFaulted(*self._me, iteration, cause, at))
+        message = MemberFaulted(*self._me, iteration, cause, at)
+        self._post(message.for_first_release() if self._first_release else message)
         self._sent.wait(HAND_OVER)
 
     def stuck(self) -> None:

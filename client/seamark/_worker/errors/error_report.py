@@ -14,7 +14,9 @@ from contextlib import suppress
 from seamark._base.environment import ERROR_FILE
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
+from seamark.failures.exceptions import causes
 from seamark.failures.repeats import after
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause
 
 TEXT_LIMIT = 8_000
@@ -42,7 +44,19 @@ def describe(error: BaseException, steps: int | None = None) -> Cause:
         kind="exception",
         text=text if steps is None else f"{text}\n{after(steps)}",
         communication=is_communication_error(error),
+        code=_code_of(error),
+        is_own=steps is not None,
     )
+
+
+def _code_of(error: BaseException) -> str:
+    """Returns the code for the nearest of Seamark's own exceptions among ``error`` and its causes."""
+    for each in causes(error):
+        code = cause_codes.BY_CLASS.get(f"{type(each).__module__}.{type(each).__qualname__}")
+        # An error in the script's handler of a bad step is a fault of its own.
+        if code is not None and (each is error or code != cause_codes.BAD_STEP):
+            return code
+    return cause_codes.OTHER
 
 
 def is_communication_error(error: BaseException) -> bool:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, Self, TypeAlias
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from seamark.protocol.messages.base import (
     Count,
@@ -37,6 +38,10 @@ class Failure(Part, frozen=True):
     published_at: Moment
     detector: Short
 
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, cause=self.cause.for_first_release())
+
 
 class FailureEvent(Message, frozen=True):
     """The lighthouse publishes a failure, once. ``sequence`` counts a job's events within an ``epoch`` without gaps."""
@@ -48,6 +53,10 @@ class FailureEvent(Message, frozen=True):
     epoch: Count
     sequence: Count
     failure: Failure
+
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, failure=self.failure.for_first_release())
 
 
 class QuorumEvent(Message, frozen=True):
@@ -70,6 +79,10 @@ class QuorumEvent(Message, frozen=True):
     answered_at: Moment
     ended_iteration: Iteration
     consequences: list[Failure]
+
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, consequences=[failure.for_first_release() for failure in self.consequences])
 
 
 class CompletedEvent(Message, frozen=True):
@@ -153,6 +166,10 @@ class GroupStatus(Part, frozen=True):
     members: list[GroupMember]
     failures: list[FailureEvent]
 
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, failures=[event.for_first_release() for event in self.failures])
+
 
 class SnapshotRequest(Message, frozen=True):
     """A subscriber asks the lighthouse for the state of a job, after it has connected or missed events.
@@ -182,3 +199,12 @@ class Snapshot(Message, frozen=True):
     reason: Text
     recovered: list[RecoveredEvent] = []
     groups: list[GroupStatus] = []
+
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(
+            self,
+            failures=[event.for_first_release() for event in self.failures],
+            quorums=[event.for_first_release() for event in self.quorums],
+            groups=[group.for_first_release() for group in self.groups],
+        )

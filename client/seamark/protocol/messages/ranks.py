@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
+
+from msgspec.structs import replace
 
 from seamark.protocol.messages.base import (
     Count,
@@ -28,7 +30,9 @@ class Cause(Part, frozen=True):
     assignment has left it out), hang (no sign of life for its timeout), joined (no failure: a missing rank has come,
     and all begin again together), injected (a drill).
 
-    ``communication`` marks an exception that only says that a peer went away, and so seldom is the cause.
+    ``communication`` marks an exception that only says that a peer went away, and so seldom is the cause. ``code``
+    is one of ``cause_codes.py``. ``is_own`` marks an exception of the wrapped function that is expected to come again,
+    unless the function makes progress; the last line of its text says after how many steps it was raised.
     """
 
     kind: Literal[
@@ -49,6 +53,12 @@ class Cause(Part, frozen=True):
     status: int = 0
     text: Text = ""
     communication: bool = False
+    code: Short = ""
+    is_own: bool = False
+
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, code="", is_own=False)
 
 
 class Member(Part, frozen=True):
@@ -132,6 +142,10 @@ class MemberLost(Message, frozen=True):
     replacement: Short = ""
     node: Short = ""
 
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, cause=self.cause.for_first_release())
+
 
 class MemberFaulted(Message, frozen=True):
     """A worker tells the lighthouse, through its agent, that an exception has ended its function.
@@ -153,6 +167,10 @@ class MemberFaulted(Message, frozen=True):
 
     A stalled member may just be waiting for another one, so a stall is a fault only when all members report it.
     """
+
+    def for_first_release(self) -> Self:
+        """Returns a copy without the fields that release 0.1.0 refuses."""
+        return replace(self, cause=self.cause.for_first_release())
 
 
 class StoreLost(Message, frozen=True):

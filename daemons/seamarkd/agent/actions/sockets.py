@@ -22,12 +22,15 @@ from seamark.protocol.keys import Key
 from seamark.protocol.legacy import as_shared_state, takes_new_fields
 from seamark.protocol.messages import (
     ANSWER_EVERY,
+    AbortJob,
     Beat,
     BeatAnswer,
     Event,
     EventBeat,
     JobSpec,
     Join,
+    MemberFaulted,
+    MemberLost,
     Message,
     NodeGpus,
     NodeHello,
@@ -116,6 +119,8 @@ class AgentSockets:
         """Sequence number of the latest heartbeat that the coordinator has answered."""
         self._first_release = True
         """Whether the coordinator is of release 0.1.0. True until it says otherwise."""
+        self._is_lighthouse_first = True
+        """Whether the lighthouse is of release 0.1.0. True until it says otherwise."""
         self._release_known = False
         self._takes_reports = False
         """Whether the coordinator has said that it takes ``WorkerReport``."""
@@ -200,6 +205,8 @@ class AgentSockets:
 
     def send_to_lighthouse(self, message: Message) -> None:
         """Sends a message to the lighthouse."""
+        if self._is_lighthouse_first and isinstance(message, MemberLost | MemberFaulted | AbortJob):
+            message = message.for_first_release()
         self._lighthouse.send(message)
 
     def send_to_coordinator(self, message: Message) -> None:
@@ -219,6 +226,8 @@ class AgentSockets:
 
     def send_to_job(self, job: str, message: Message) -> None:
         """Sends a message to all workers of a job that listen for failures."""
+        # Workers need no codes of causes, and those of release 0.1.0 would refuse them.
+        message = message.for_first_release()
         for incarnation in self._core.node.listening(job):
             if not self._workers.send(message, incarnation.encode()):
                 # The worker has not connected to this agent yet, and asks for nothing while it trains.
@@ -280,6 +289,8 @@ class AgentSockets:
 
     def _on_lighthouse(self, route: bytes, message: Message) -> None:
         self.lighthouse_heard_at = self._loop.time()
+        if isinstance(message, BeatAnswer | Welcome):
+            self._is_lighthouse_first = not takes_new_fields(self._lighthouse.sender_release)
         match message:
             case BeatAnswer(known=True):
                 pass

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from seamark._worker.activity.progress import InHand
 from seamark.failures.backoff import SHORT_LIFE, pause
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     OTHER_END,
     OTHER_NOTE,
@@ -222,7 +223,7 @@ class Workers:
         if found is None:
             return []
         job, worker = found
-        cause = Cause(kind="hang", text=worker.hang) if worker.hang else Cause(kind="signal", text="killed")
+        cause = Cause(kind="hang" if worker.hang else "signal", text=worker.hang or "killed", code=cause_codes.OTHER)
         return self.lose(now, job, worker, cause, at, how, worked=worked)
 
     def hangs(
@@ -242,7 +243,8 @@ class Workers:
             return []
         _, worker = found
         if verdict.kind in ("idle", "soft"):
-            cause = Cause(kind="hang", text=verdict.text)
+            code = cause_codes.JOB_HANG if verdict.kind == "idle" else cause_codes.OTHER
+            cause = Cause(kind="hang", text=verdict.text, code=code)
             report = MemberFaulted(job_name, worker.member, incarnation, iteration, cause, now, verdict.holds)
             return [ToLighthouse(report)]
         worker.hang = verdict.text
@@ -299,7 +301,7 @@ class Workers:
         if not (status in (0, UNKNOWN_STATUS) and worker.completed):
             cause = discarded_cause(status) if discarded else exit_cause(status, tail, oom_kill=oom_kill)
             if worker.hang:
-                cause = Cause(kind="hang", status=cause.status, text=f"{worker.hang}; {cause.text}")
+                cause = Cause("hang", cause.status, f"{worker.hang}; {cause.text}", code=cause_codes.OTHER)
             effects = self.lose(now, job, worker, cause, at, "exit status", worked=worked)
         message = WorkerExited(
             request=self._reports.next_request(),
@@ -353,7 +355,7 @@ class Workers:
             return []
         if self._node.draining and not (cause.kind == "exit" and cause.status == ABORT_EXIT_CODE):
             why = f"node {self._node.name} drains: {self._node.draining}"
-            cause = Cause(kind="node", status=cause.status, text=why)
+            cause = Cause(kind="node", status=cause.status, text=why, code=cause_codes.OTHER)
         worker.lost = True
         self._reports.withdraw_announcement(worker.incarnation)
         then: list[Effect] = []

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from seamark._base.shortening import without_full_stop
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     RANKS,
     RANKS_FINISHED,
@@ -33,6 +34,7 @@ from seamarkd.common.detectors import (
     QUARANTINE,
     REBOOTED,
     bad_step_in,
+    code_of,
     hangs_with_its_job,
     is_bad_step,
     is_only_silent,
@@ -65,8 +67,6 @@ MOST_MISSED = 20
 """Maximum number of incidents created retroactively for in-process restarts whose lighthouse events were lost."""
 WAITING_SHOWN = 3.0
 """Seconds of waiting for a quorum after which the job's status line shows the wait."""
-STORE_UNREACHABLE = "StoreUnreachableError"
-"""The exception of a rank that finds no TCPStore; part of the text of the failure's cause."""
 STORE_PATIENCE = 45.0
 """Seconds after which all ranks are restarted if they find no TCPStore, or wait for another one."""
 
@@ -234,7 +234,10 @@ class LighthouseEvents:
             job.progress.failed(Fault(run_of(job, failure.iteration), now, "outage", job.incidents.count))
             if ending := self._failures.if_no_further(now, job):
                 return [*released, *ending]
-        if STORE_UNREACHABLE in failure.cause.text and job.state == "RUNNING":
+        if failure.cause.kind == "exception" and not failure.cause.communication:
+            # In one generation of wrapped processes, only the latest exception can be why the job gives up.
+            job.bucket_failed_in = job.generation if code_of(failure.cause) == cause_codes.NO_BUCKET else -1
+        if code_of(failure.cause) == cause_codes.NO_STORE and job.state == "RUNNING":
             if job.store_missing_since < 0:
                 job.store_missing_since = now
             if now - job.store_missing_since >= STORE_PATIENCE:

@@ -19,7 +19,7 @@ from seamark.protocol.messages import (
     TrainingReport,
     WorkerReport,
 )
-from seamarkd.common.older_releases import coded_note
+from seamarkd.common.older_releases import coded_note, is_older_bucket_error
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.model.checks import thinned
 from seamarkd.coordinator.model.cluster import Cluster
@@ -91,6 +91,8 @@ def is_from_latest_process(job: Job, message: WorkerReport | AbortJob) -> bool:
 
 def _take_outage(job: Job, member: str, report: OutageReport) -> None:
     job.outage_errors[member] = report.outage
+    if is_older_bucket_error(report.outage):
+        job.bucket_failed_in = job.generation
     if report.earlier_state:
         job.earlier_state = report.earlier_state
         job.tracked = True

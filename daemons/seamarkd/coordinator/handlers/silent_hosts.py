@@ -12,6 +12,7 @@ import math
 from collections.abc import Collection
 
 from seamark._base.shortening import listed
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause, Failure, Slot
 from seamarkd.common.detectors import IS_GONE, MISSED_HEARTBEATS, UNKNOWN
 from seamarkd.coordinator.handlers.failures import Failures
@@ -163,5 +164,5 @@ def _running_on(job: Job, nodes: Collection[str]) -> list[Slot]:
 def _loss(now: float, job: Job, slot: Slot) -> Failure:
     process = job.processes.get(slot.member)
     who = slot.member, process.incarnation if process is not None else UNKNOWN, slot.rank, slot.node
-    cause = Cause(kind="node", text=f"node {slot.node} {IS_GONE}")
+    cause = Cause(kind="node", text=f"node {slot.node} {IS_GONE}", code=cause_codes.ONLY_SILENT)
     return Failure("lost", *who, job.iteration, cause, -1.0, now, now, MISSED_HEARTBEATS)

@@ -12,6 +12,7 @@ from itertools import islice
 
 from msgspec import Struct, field
 
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     Cause,
     Failure,
@@ -176,7 +177,7 @@ def _loss(now: float, job: Job, slot: Slot, what: str) -> Failure:
         rank=slot.rank,
         node=slot.node,
         iteration=job.iteration,
-        cause=Cause(kind="node", text=f"node {slot.node} {what}"),
+        cause=Cause(kind="node", text=f"node {slot.node} {what}", code=cause_codes.OTHER),
         occurred_at=-1.0,
         detected_at=now,
         published_at=now,

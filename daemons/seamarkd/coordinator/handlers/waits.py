@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
 from seamarkd.common.detectors import COORDINATOR, NO_RANK_WORKS
 from seamarkd.coordinator.handlers.failures import Failures
@@ -88,7 +89,8 @@ class Waits:
         why = f"{NO_RANK_WORKS} for {deadline.elapsed:.0f} s: {wait.text}"
         slot = next(slot for slot in job.slots if slot.member == member)
         who = member, job.processes[member].incarnation, slot.rank, slot.node
-        failure = Failure("faulted", *who, -1, Cause(kind="hang", text=why), now, now, now, COORDINATOR)
+        cause = Cause(kind="hang", text=why, code=cause_codes.JOB_HANG)
+        failure = Failure("faulted", *who, -1, cause, now, now, now, COORDINATOR)
         self._cluster.add_failure(now, job, as_event(job, failure), alone=False)
         job.waits.hung(highest_step(job), deadline)
         job.waits.forget_reports()

@@ -6,6 +6,7 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     BUCKET_UNREACHABLE,
     IN_MEMORY,
@@ -24,7 +25,7 @@ from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.older_releases import coded_abort
 from seamarkd.common.timeline import pause
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, exit_cause
 from seamarkd.coordinator.handlers.failures import Failures, has_finished
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
@@ -141,6 +142,9 @@ class WorkerReports:
         if not current and not report.replacement:
             # Another node has the slot now.
             return acknowledged
+        if exit_cause(report.status, report.log_tail).code == cause_codes.NO_BUCKET:
+            # A rank below a launcher, or of an older release, may have sent no ``BucketReport``.
+            job.bucket_failed_in = job.generation
         # The exit of a rank that has only lost its peer may have come first, and have begun a restart.
         if (outage := open_outage(job, now)) and now < outage.deadline and is_unplaced(report) and not report.hang:
             # This rank has lost its peer, which the restart may end before it can report the outage again.

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.environment import DRILL, DrillStage
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import Cause, Failure, JobSpec
 from seamarkd.common.detectors import A_DRILL
 
@@ -43,7 +44,7 @@ class Drill(Struct, frozen=True):
 
     def in_place_of(self, failure: Failure) -> Failure:
         """Returns the drill as the cause of a worker's end. All workers get the same one, so it is recorded once."""
-        cause = Cause(kind="injected", text=self.text)
+        cause = Cause(kind="injected", text=self.text, code=cause_codes.DRILL)
         return replace(
             failure, member=self.member, incarnation=self.incarnation, rank=self.rank, node=self.node, cause=cause
         )

@@ -7,9 +7,8 @@ import re
 from seamark._base.shortening import without_full_stop
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
 from seamark._worker.hangs.timeouts import MORE_TIME
-from seamark.failures.repeats import is_own
 from seamark.protocol.messages import NOT_THE_HOST, Failure, Incident
-from seamarkd.common.detectors import hangs_with_its_job
+from seamarkd.common.detectors import hangs_with_its_job, is_own
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
 from seamarkd.coordinator.model.job import Job, has_progressed, run_of, slots_by_node
@@ -41,13 +40,17 @@ def count_fault(now: float, job: Job) -> None:
 
 def first_cause(job: Job) -> tuple[str, list[str]]:
     """Returns a description and the log lines of the first fault since the job last made progress; empty if none."""
-    faults = job.progress.faults
-    if not faults:
+    if not job.progress.faults:
         return "", []
-    # A fault that comes again says more than a kill that came before it.
-    incident = job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
+    incident = _first_incident(job)
     host = host_at_start(job, _raised_on(incident)) if len(slots_by_node(job)) > 1 else ""
     return cause_of(incident, job.spec.cwd) + host, _lines_of(incident)
+
+
+def _first_incident(job: Job) -> Incident:
+    faults = job.progress.faults
+    # A fault that comes again says more than a kill that came before it.
+    return job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
 
 
 def host_at_start(job: Job, node: str) -> str:
@@ -60,7 +63,8 @@ def no_further(job: Job) -> str:
     cause, job.log_tail = first_cause(job)
     faults = job.progress.faults
     also = ", also in new processes" if faults[0].run.generation < job.generation else ""
-    cure = f"; if a line is only slow, {MORE_TIME}" if cause.startswith(JOB_HANGS) else ""
+    hangs = hangs_with_its_job(_root(_first_incident(job)))
+    cure = f"; if a line is only slow, {MORE_TIME}" if hangs else ""
     return f"{len(faults)} faults without progress{also}; first cause: {cause}{cure}"
 
 
@@ -79,7 +83,7 @@ def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
         case "hang":
             return "own"
         case "exception":
-            return "own" if is_own(cause.text) and not cause.communication else "outage"
+            return "own" if is_own(cause) and not cause.communication else "outage"
         case "signal" if cause.status in CRASHES and shows_progress:
             return "own"
         case "exit" if shows_progress and comes_again(cause, incident.log_tail):
@@ -121,7 +125,7 @@ def _lines_of(incident: Incident) -> list[str]:
         return []
     if cause.kind != "exception":
         return incident.log_tail
-    return cause.text.splitlines()[: -1 if is_own(cause.text) else None][-LINES_SHOWN:]
+    return cause.text.splitlines()[: -1 if is_own(cause) else None][-LINES_SHOWN:]
 
 
 def _root(incident: Incident) -> Failure:

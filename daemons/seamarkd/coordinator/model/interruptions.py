@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
 from seamarkd.common.worker_exits import exit_cause
@@ -32,7 +33,8 @@ def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = Fals
         return replace(_of_exit(now, job, exited), node=slot.node)
     process = exited or job.processes.get(slot.member)
     who = slot.member, process.incarnation if process is not None else UNKNOWN, slot.rank, slot.node
-    cause, detector = Cause(kind="node", text=sentence.partition(";")[0]), COORDINATOR if drains else MISSED_HEARTBEATS
+    cause = Cause(kind="node", text=sentence.partition(";")[0], code=cause_codes.OTHER)
+    detector = COORDINATOR if drains else MISSED_HEARTBEATS
     return Failure("lost", *who, job.iteration, cause, -1.0, now, now, detector)
 
 
@@ -76,6 +78,6 @@ def as_event(job: Job, failure: Failure) -> FailureEvent:
 
 def _of_exit(now: float, job: Job, exited: WorkerExited) -> Failure:
     cause = exit_cause(exited.status, exited.log_tail, oom_kill=exited.oom_kill)
-    cause = Cause(kind="hang", text=exited.hang) if exited.hang else cause
+    cause = Cause(kind="hang", text=exited.hang, code=cause_codes.OTHER) if exited.hang else cause
     who = exited.member, exited.incarnation, int(exited.member.rpartition("/")[2]), exited.node
     return Failure("lost", *who, job.iteration, cause, -1.0, now, now, COORDINATOR)
