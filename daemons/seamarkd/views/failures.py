@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from seamark._base.shortening import listed
+from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     ALL_RESTARTED,
     CONTINUED_WITHOUT,
@@ -24,9 +25,9 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
 )
 from seamarkd.common.counts import counted
-from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_drill, is_planned
+from seamarkd.common.detectors import LOST_NODE, bad_step_in, code_of, is_bad_step, is_drill, is_planned
 from seamarkd.common.jobs import first_line
-from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
+from seamarkd.common.worker_exits import CRASHES
 
 A_BAD_STEP = "a bad step: "
 OUTCOME_WORDS = {
@@ -92,7 +93,7 @@ def first_check(failure: Failure) -> str:
     cause, node = failure.cause, failure.node
     if cause.kind == "signal" and cause.status in CRASHES:
         return "It crashed in native code. Its log has the Python stack if you use the wrapper or PYTHONFAULTHANDLER=1."
-    if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
+    if cause.kind == "signal" and cause.status > 0 and code_of(cause) != cause_codes.NO_MEMORY:
         if cause.status != signal.SIGKILL:
             return "Another program or a user has sent this signal, not Seamark."
         return (

@@ -237,6 +237,8 @@ class Incident(Part, frozen=True):
         stamps = {member: stamps.for_first_release() for member, stamps in self.stamps.items()}
         return replace(
             self,
+            failures=[failure.for_first_release() for failure in self.failures],
+            consequences=[failure.for_first_release() for failure in self.consequences],
             standstill=0.0,
             stamps=stamps,
             ended_generation=-1,
@@ -496,7 +498,7 @@ class LighthouseStatus(Message, frozen=True):
     """The lighthouse's monotonic time at ``wall_clock``, which lets any host convert event times to dates."""
 
     def for_first_release(self) -> Self:
-        return replace(self, clock=-1.0)
+        return replace(self, groups=[group.for_first_release() for group in self.groups], clock=-1.0)
 
 
 class InjectFailure(Message, frozen=True):

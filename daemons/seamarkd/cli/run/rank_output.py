@@ -66,7 +66,7 @@ class Tracebacks:
                 continue
             if found["error"] is None:
                 end = found.start()
-            elif BAD_STEP.encode() in found["error"]:
+            elif OF_THE_RANK.sub(b"", found["error"]).startswith(BAD_STEP.encode()):
                 # BadStep only triggers a rollback, which the job's status line already reports.
                 parts.append(text[done : found.start()])
                 done = found.end()

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 from seamark._base.shortening import listed
+from seamark.protocol.cause_codes import without_reporter
 from seamark.protocol.messages import (
     CoordinatorStatus,
     Event,
@@ -161,7 +162,8 @@ class Printer:
                 continue
             self._print_sentences(sentences)
             sentences = []
-            self._print(item, at + self.offset if self.offset is not None and at >= 0 else -1.0)
+            event = without_reporter(item) if isinstance(item, FailureEvent) else item
+            self._print(event, at + self.offset if self.offset is not None and at >= 0 else -1.0)
         self._print_sentences(sentences)
 
     def show_past(self, events: list[tuple[float, FailureEvent]]) -> None:

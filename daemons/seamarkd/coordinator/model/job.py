@@ -143,6 +143,9 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     outcomes: dict[str, int] = {}
     """The number of all incidents by their outcome."""
     failed_shard_lines: list[str] = []
+    has_codes: bool = False
+    firewall_notice: str = ""
+    has_ended_unseen: bool = False
 
 
 class Process(Struct):
@@ -199,6 +202,12 @@ class Job(Struct):
     """Warnings and other notes about the job for the user; see ``notes.py``."""
     coded_notes: list[Note] = field(default_factory=list)
     """Those of ``notes`` that have a code or suggest options."""
+    has_codes: bool = True
+    """False while the job is being restored from a record of a release up to 0.6.0, which has only texts."""
+    firewall_notice: str = ""
+    """The latest ``notice`` about a firewall, which is withdrawn when the nodes reach each other."""
+    has_ended_unseen: bool = False
+    """Whether a restored coordinator has ended the job because no node reported it."""
     checks: JobChecks = field(default_factory=JobChecks)
     losses: list[StepLoss] = field(default_factory=list)
     """Some losses of rank 0, in the order of their arrival. They are stored only with other changes of the job."""
