@@ -96,6 +96,16 @@ def coded_abort(message: AbortJob) -> AbortJob:
     return replace(message, code=code, options=_suggested_options(message.reason))
 
 
+def is_about_firewall(notice: str) -> bool:
+    """Whether the notice of a stored job says that a firewall may block the agents' ports."""
+    return "Nothing shows that this is no firewall" in notice
+
+
+def has_ended_unseen(result: str) -> bool:
+    """Whether the result of a stored job says that no node has reported it to a restored coordinator."""
+    return result.startswith("no node has it any more")
+
+
 def _suggested_options(text: str) -> tuple[str, ...]:
     _, found, options = text.rpartition(RUN_WITH)
     try:

@@ -66,9 +66,9 @@ from seamark.protocol.messages import (
     WorkersStopped,
     WorkerStarted,
 )
+from seamarkd.common import older_releases
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.older_releases import coded_note
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.inventory import Inventory
 from seamarkd.coordinator.handlers.job_code import CodeReports
@@ -389,9 +389,8 @@ class Coordinator:
         """Rebuilds a job from the record of an earlier coordinator and takes control of it."""
         job = self.jobs[kept.spec.name] = restored(now, kept, incidents)
         job.request = self.cluster.next_request()
-        if not job.coded_notes:
-            # Releases up to 0.6.0 have stored only the texts.
-            job.coded_notes = [note for note in map(coded_note, job.notes) if is_special(note)]
+        if not job.has_codes:
+            _find_codes(job)
         if job.state not in ENDED:
             job.sentence = UNHEARD
         if job.placement and job.state in ("STARTING", "RUNNING"):
@@ -488,3 +487,11 @@ class Coordinator:
         """When the next tick is needed, apart from the regular ones."""
         due = [job.restart_at for job in self.jobs.values() if job.restart_at and job.state == "RESTARTING"]
         return min((at for at in (self._shards.due(), *due) if at is not None), default=None)
+
+
+def _find_codes(job: Job) -> None:
+    """Completes a job that a release up to 0.6.0 has stored."""
+    job.coded_notes = [note for note in map(older_releases.coded_note, job.notes) if is_special(note)]
+    job.firewall_notice = job.notice if older_releases.is_about_firewall(job.notice) else ""
+    job.has_ended_unseen = older_releases.has_ended_unseen(job.result)
+    job.has_codes = True

@@ -214,6 +214,7 @@ def ended_unseen(record: JobRecord, why: str, now: float, leftovers: Set[str]) -
         state="FAILED",
         outcome="FAILED",
         result=result,
+        has_ended_unseen=True,
         ended_at=now,
         slots=[],
         former_nodes=sorted(leftovers),

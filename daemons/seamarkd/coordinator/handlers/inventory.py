@@ -35,7 +35,6 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.adoption import (
-    ENDED_UNSEEN,
     SETTLE_TIME,
     OpenJob,
     adopted,
@@ -133,7 +132,7 @@ class Inventory:
             return roster.submission == known.submission
         if known.state not in ENDED:
             return False
-        return known.result.startswith(ENDED_UNSEEN) or (
+        return known.has_ended_unseen or (
             roster.submission != known.submission and known.submission in self._ended_in_copy
         )
 

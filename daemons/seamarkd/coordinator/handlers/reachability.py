@@ -169,7 +169,7 @@ class Reachability:
         nodes = _nodes_of(cluster, job)
         if apart := explained(nodes, unproven):
             return self._warn(job, f"after a fault, {apart}{FIREWALL}")
-        if job.notice.endswith(FIREWALL):
+        if job.notice == job.firewall_notice:
             job.notice = ""
         cut_off = unreachable(cluster.links, among=nodes)
         left = sorted(leaving(nodes, cluster.links))
@@ -179,7 +179,7 @@ class Reachability:
         if notice == job.notice:
             return []
         log.warning("%s", notice, extra={"job": job.spec.name})
-        job.notice = notice
+        job.notice = job.firewall_notice = notice
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _leave(self, now: float, job: Job, node: str, why: str) -> list[Effect]:
