@@ -27,7 +27,8 @@ class FailureListener:
     There are three ways to receive: ``for failure in listener`` (ends when the listener is closed),
     ``listener.get(timeout)``, or a callback ``on_failure``. A delivery is a ``FailureEvent``; a ``RecoveredEvent`` if
     you set ``recoveries``; or an ``EventsLost`` in the place of failures that can't be delivered any more. Use
-    ``isinstance`` to tell them apart.
+    ``isinstance`` to tell them apart. If the whole job hangs, the failure has the rank -1, because the rank that blocks
+    the others is found only later (``seamark why``).
 
     Threads can share a listener. A forked child must create its own. Listeners of one job in one process share a
     connection.

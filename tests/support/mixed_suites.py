@@ -30,10 +30,10 @@ def skip_if_early_releases_cannot_run() -> None:
         pytest.skip("release 0.1.0 does not run with this torch")
 
 
-def install(place: Path) -> Path:
-    """Release 0.1.0, unpacked into this directory from its wheel."""
+def install(place: Path, release: str = "0.1.0") -> Path:
+    """A release, unpacked into this directory from its wheel."""
     skip_if_early_releases_cannot_run()
-    with zipfile.ZipFile(released_wheel("0.1.0")) as files:
+    with zipfile.ZipFile(released_wheel(release)) as files:
         files.extractall(place)
     return place
 
@@ -48,7 +48,7 @@ class Mixed(Suite):
 
     Args:
         home: as a suite's.
-        release: where release 0.1.0 is installed.
+        release: where the older release is installed.
         keys: whether it uses keys.
     """
 
@@ -59,11 +59,11 @@ class Mixed(Suite):
         self._old: dict[str, bool] = {}
 
     def of_release(self) -> dict[str, str]:
-        """The environment of whatever is to be of release 0.1.0."""
+        """The environment of whatever is to be of the older release."""
         return self.env | {"PYTHONPATH": str(self._release)}
 
     def become(self, old: Collection[str]) -> None:
-        """From now on these daemons are of release 0.1.0, and the others of today: jobs go on."""
+        """From now on these daemons are of the older release, and the others of today: jobs go on."""
         changed = [role for role in DAEMONS if self._old.get(role) is not (role in old)]
         for role in changed:
             if role in self._processes:
@@ -87,7 +87,7 @@ class Mixed(Suite):
             )
 
     def train(self, home: Path, *arguments: str, old: bool, **more: Any) -> Run:
-        """A training on two ranks; ``old``: its launcher and its ranks' library are of release 0.1.0."""
+        """A training on two ranks; ``old``: its launcher and its ranks' library are of the older release."""
         env = self.of_release() if old else self.env
         return Run(home, "--nproc-per-node", "2", env=env, arguments=arguments, quiet=not old, **more)
 

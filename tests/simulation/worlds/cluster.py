@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from seamark.protocol import cause_codes
 from seamark.protocol.authority import Receiver, Role, refusal
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
@@ -50,7 +51,6 @@ from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.effects import Probe, ProbeResult, Publish, Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.lighthouse_events import STORE_UNREACHABLE
 from seamarkd.coordinator.model import effects as coordinator
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
@@ -723,18 +723,18 @@ class Worker:
             if other.inside and other.iteration == self.iteration and chance.random() < self.cluster.broken_pipes:
                 self.cluster.at(chance.uniform(0.0, 0.005), lambda peer=other: peer.fail(communication=True))
 
-    def fail(self, *, communication: bool = False, text: str = "failed") -> None:
+    def fail(self, *, communication: bool = False, code: str = cause_codes.OTHER) -> None:
         """Leaves the function by an exception."""
         if self.inside:
             if self._ended < self.iteration:
-                cause = Cause(kind="exception", text=text, communication=communication)
+                cause = Cause(kind="exception", text="failed", communication=communication, code=code)
                 now = self.cluster.now
                 self.to_agent.send(MemberFaulted(JOB, self.member, self.incarnation, self.iteration, cause, now))
             self._leave()
 
     def _fail_without_store(self, iteration: int) -> None:
         if self.iteration == iteration:
-            self.fail(text=f"{STORE_UNREACHABLE}: no store")
+            self.fail(code=cause_codes.NO_STORE)
 
     def complete(self) -> None:
         """Returns from the function, once everybody it needs is in the iteration."""

@@ -29,7 +29,6 @@ from seamarkd.coordinator.handlers.node_history import EVENTS_KEPT
 from seamarkd.coordinator.handlers.quarantine import CHECKED_WITHIN
 from seamarkd.coordinator.measures import measure
 from seamarkd.coordinator.model.accounting import described
-from seamarkd.coordinator.model.fault_causes import NOT_THE_HOST
 from seamarkd.coordinator.model.job import Job
 from seamarkd.coordinator.model.node_states import NodeRecord
 from seamarkd.coordinator.model.quarantine import KEPT_FOR
@@ -133,7 +132,7 @@ def test_a_script_that_crashes_on_one_rank_anywhere_leaves_no_node_in_quarantine
         if job.state == "RUNNING":
             cluster.finish(job)
         assert cluster.quarantined == set()
-        assert (NOT_THE_HOST in job.result) is (nodes > 2)
+        assert ("not a host" in job.result) is (nodes > 2)
 
 
 @KINDS

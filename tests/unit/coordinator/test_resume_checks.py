@@ -6,7 +6,6 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from seamark.protocol import legacy
 from seamark.protocol.messages import (
     CLOSE,
     DIFFERS,
@@ -19,6 +18,7 @@ from seamark.protocol.messages import (
     LossReport,
     ResumeVerdict,
     StepLoss,
+    WorkerReport,
 )
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.measures import measure
@@ -41,9 +41,8 @@ class Checked(Bench):
         self.job.tracked = True
 
     def tell(self, report, incarnation=""):
-        texts = {"notice": report.text} if report is OTHER else {}
         who = "job", "job/0", incarnation or f"g{self.job.generation}r0"
-        return self.send(legacy.worker_report(*who, save=msgspec.to_builtins(report), **texts))
+        return self.send(WorkerReport(*who, report))
 
     def start_again(self):
         self.all_stopped()

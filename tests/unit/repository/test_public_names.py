@@ -153,8 +153,10 @@ for name, package in list(sys.modules.items()):
 import seamark.sharded.collecting, seamark.manager, seamark.listener, seamark.fault_tolerance
 assert seamark._worker.stops.interrupt.RestartInterrupt is seamark.inprocess.exceptions.RestartInterrupt
 assert seamark.fault_tolerance.worker_page is seamark.canaries.worker_page
-from seamark.protocol.legacy import worker_report
-assert worker_report('job', 'member', 'incarnation', notice='a text').job == 'job'
+import seamark._worker.connection.agent_client
+from seamark.protocol.legacy import as_shared_state
+from seamark.protocol.messages.reports import Note, WorkerReport
+assert as_shared_state(WorkerReport('job', 'member', 'incarnation', Note('a text'))).job == 'job'
 """
 
 

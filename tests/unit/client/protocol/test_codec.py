@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import types
 import typing
 
 import msgpack
@@ -173,6 +174,8 @@ def values(hint: typing.Any) -> st.SearchStrategy[typing.Any]:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if type(None) in arguments:
         return st.none() | st.one_of(values(argument) for argument in arguments if argument is not type(None))
+    if origin is types.UnionType:
+        return st.one_of(map(values, arguments))
     if origin is typing.Literal:
         return st.sampled_from(arguments)
     if origin in (list, tuple):

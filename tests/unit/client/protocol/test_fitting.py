@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import types
 import typing
 
 import msgspec
@@ -74,6 +75,8 @@ def _values(hint: typing.Any, only_for_people: bool) -> st.SearchStrategy[typing
         return st.none() | _values(
             next(argument for argument in arguments if argument is not type(None)), only_for_people
         )
+    if origin is types.UnionType:
+        return st.one_of(_values(argument, only_for_people) for argument in arguments)
     if origin is typing.Literal:
         return st.sampled_from(arguments)
     if origin in (list, tuple):

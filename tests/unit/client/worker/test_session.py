@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import zmq
 
+from seamark import RestartAbort
 from seamark._base.environment import WorkerEnvironment
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.connection.session import EVERY_ITERATION, Session

@@ -62,7 +62,7 @@ def test_an_exit_status_names_the_cause_whether_it_comes_before_or_after_the_eve
             answered(log)
             exited(log, 1, -9)
         (incident,) = log.incidents
-        assert incident.failures[0].cause == Cause(kind="signal", status=9, text="killed by SIGKILL")
+        assert incident.failures[0].cause == Cause(kind="signal", status=9, text="killed by SIGKILL", code="other")
         assert incident.log_tail == ["bye"]
 
 
