@@ -64,24 +64,3 @@ class RestartInterrupt(BaseException):
 # Tracebacks and ``seamark.map_failure`` name an exception by its public module.
 for _exception in [value for value in globals().values() if isinstance(value, type)]:
     _exception.__module__ = "seamark.inprocess.exceptions"
-
-
-class RunRefused(RestartAbort):
-    """Aborts a job that the same command could not start either, such as one whose saved state does not fit.
-
-    Args:
-        reason: a human-readable explanation.
-        options: the words that ``reason`` suggests adding to ``seamark run``.
-    """
-
-    def __init__(self, reason: str = "", options: tuple[str, ...] = ()) -> None:
-        super().__init__(reason)
-        self.options = options
-
-
-class StoppedAsDifferent(RestartAbort):
-    """Aborts a job with ``--stop-if-different`` whose resumed run differs."""
-
-
-class BucketAbort(RestartAbort):
-    """Aborts a job because its own bucket does not answer. The same command may succeed later."""

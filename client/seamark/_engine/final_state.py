@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from seamark._base.exceptions import BucketAbort
+from seamark._base.aborts import BucketAbort
 from seamark._base.job_settings import PLAIN_CHECKPOINTS
 from seamark._objects.archive import Archive
 from seamark._objects.store import text_of

@@ -25,8 +25,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, perf_counter
 from typing import Any
 
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import RESUME_FROM
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
 from seamark._engine.drill import prepare_drill
 from seamark._engine.duties import Duties, Duty

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from seamark._base import urls
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batch, Batches, Epoch

@@ -25,8 +25,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
     KEPT_SAVES,
     PLAIN_CHECKPOINTS,

@@ -6,7 +6,8 @@ import abc
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from seamark._base.exceptions import BucketAbort, RestartAbort
+from seamark._base.aborts import BucketAbort
+from seamark._base.exceptions import RestartAbort
 
 
 class StoreError(OSError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Content, Shard
 
 SMALL = 1 << 20

@@ -14,7 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Sampler
 
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._state import megatron
 from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state

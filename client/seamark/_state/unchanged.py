@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._base.job_settings import KEEP_FROZEN, LEAVE_OUT
 from seamark._state.checksums import content_of
 from seamark._state.last_bits import Sketcher, name_other_last_bits

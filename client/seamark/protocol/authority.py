@@ -50,6 +50,7 @@ from seamark.protocol.messages import (
     PaceRequest,
     PrepareFailed,
     RankJoin,
+    RankReport,
     ReadLog,
     ReleaseShard,
     ReplicaBeat,
@@ -74,7 +75,6 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerHello,
     WorkerRegistered,
-    WorkerReport,
     WorkersStopped,
     WorkerStarted,
 )
@@ -136,7 +136,7 @@ _TO_COORDINATOR = _OF_SHARDS | frozenset[type[Message]](
         WarmReport,
         WorkerExited,
         WorkerRegistered,
-        WorkerReport,
+        RankReport,
         WorkersStopped,
         WorkerStarted,
     }
@@ -191,7 +191,7 @@ MAY_SEND: dict[Receiver, dict[Role, frozenset[type[Message]]]] = {
         "guest": _TO_COORDINATOR | _OF_A_PERSON,
     },
     "agent": {
-        "worker": _TO_GROUPS | _OF_SHARDS | {AbortJob, MemberStuck, SharedState, Timeline, WorkerHello, WorkerReport}
+        "worker": _TO_GROUPS | _OF_SHARDS | {AbortJob, MemberStuck, SharedState, Timeline, WorkerHello, RankReport}
     },
     "manager": {"client": frozenset({CommitVote, RankJoin, StateAddressRequest})},
 }

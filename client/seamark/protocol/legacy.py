@@ -1,7 +1,7 @@
 """Message formats that exist only for compatibility with older releases.
 
 Release 0.1.0 refuses a message with an unknown field, which later releases ignore: ``Message.for_first_release`` leaves
-such fields out. A message of an unknown type is dropped. So to and from releases up to 0.6.0, a ``WorkerReport``
+such fields out. A message of an unknown type is dropped. So to and from releases up to 0.6.0, a ``RankReport``
 travels as a ``SharedState`` of version 0, which changes no shared state, even in a coordinator that lacks the report.
 
 Messages are imported late, because importing a worker's ``notices`` should not load them all.
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import AnyReport, Message, SharedState, WorkerHello, WorkerReport
+    from seamark.protocol.messages import AnyReport, Message, RankReport, SharedState, WorkerHello
 
 FIRST = "0.1.0"
 """The only release that does not tell its number in the handshake."""
@@ -30,13 +30,15 @@ def takes_new_fields(release: str) -> bool:
     return release not in ("", FIRST)
 
 
-def as_shared_state(message: WorkerReport) -> SharedState:
+def as_shared_state(message: RankReport) -> SharedState:
     """Returns a report in the form that releases up to 0.6.0 take.
 
     The JSON is the whole report, so nothing is lost if only the agent between a rank and its coordinator is older.
     """
     from seamark.protocol.messages import SharedState
-    from seamark.protocol.messages.reports import HardwareReport, Note, ResumeVerdict
+    from seamark.protocol.messages.advice import Note
+    from seamark.protocol.messages.reports import HardwareReport
+    from seamark.protocol.messages.verdicts import ResumeVerdict
 
     texts = {}
     match message.report:
@@ -54,36 +56,36 @@ def as_shared_state(message: WorkerReport) -> SharedState:
 
 
 def in_present_form(message: Message) -> Message:
-    """Returns the ``WorkerReport`` that a ``SharedState`` stands for, and any other message as it is."""
-    from seamark.protocol.messages import SharedState, WorkerReport
+    """Returns the ``RankReport`` that a ``SharedState`` stands for, and any other message as it is."""
+    from seamark.protocol.messages import RankReport, SharedState
 
     if not isinstance(message, SharedState) or message.version:
         return message
     report = _report_in(message)
-    return message if report is None else WorkerReport(message.job, message.member, message.incarnation, report)
+    return message if report is None else RankReport(message.job, message.member, message.incarnation, report)
 
 
 def _report_in(message: SharedState) -> AnyReport | None:
-    from seamark.protocol.messages import reports
+    from seamark.protocol import messages
 
     if message.hardware_fault:
-        return reports.HardwareReport(message.hardware_fault)
+        return messages.HardwareReport(message.hardware_fault)
     # Releases up to 0.6.0 don't name the kind, so the first one fits whose required fields are there.
     kinds: tuple[Any, ...] = (
-        reports.AnyReport,
-        reports.OutageReport,
-        reports.ResumeVerdict,
-        reports.LossReport,
-        reports.ErrorReport,
-        reports.DrillReport,
-        reports.TrainingReport,
-        reports.SaveReport,
+        messages.AnyReport,
+        messages.OutageReport,
+        messages.ResumeVerdict,
+        messages.LossReport,
+        messages.ErrorReport,
+        messages.DrillReport,
+        messages.TrainingReport,
+        messages.SaveReport,
     )
     for kind in kinds:
         with suppress(msgspec.DecodeError, RecursionError):
             report: AnyReport = msgspec.json.decode(message.text, type=kind)
             return report
-    return reports.Note(message.notice) if message.notice else None
+    return messages.Note(message.notice) if message.notice else None
 
 
 def receipt_request(job: str, member: str, incarnation: str) -> WorkerHello:

@@ -16,7 +16,7 @@ import zmq
 from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark._base.oom_kills import OomKills, own_counter
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import JobSpec, NodeGpus, NodesProbed, WorkerReport
+from seamark.protocol.messages import JobSpec, NodeGpus, NodesProbed, RankReport
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -271,7 +271,7 @@ class AgentShell:
                     self._sockets.send_to_lighthouse(message)
                     self._availability.sent(message)
                 case ToCoordinator(message):
-                    if isinstance(message, WorkerReport):
+                    if isinstance(message, RankReport):
                         self._jobs.directories.heard(message)
                     self._code.before_sending(message)
                     self._sockets.send_to_coordinator(message)

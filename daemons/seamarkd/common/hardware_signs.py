@@ -19,8 +19,8 @@ from seamark.protocol.messages import (
     HardwareReport,
     MemberFaulted,
     Message,
+    RankReport,
     WorkerExited,
-    WorkerReport,
 )
 from seamarkd.common.worker_exits import CRASHES, exit_cause
 
@@ -91,7 +91,7 @@ def calls_for_checks(message: Message) -> bool:
             return bool(sign_in_exit(message)) or is_unplaced(message)
         case MemberFaulted():
             return bool(sign_in_cause(message.cause)) or is_unplaced(message.cause)
-        case WorkerReport():
+        case RankReport():
             return isinstance(message.report, HardwareReport)
     return False
 

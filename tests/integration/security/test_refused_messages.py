@@ -68,7 +68,7 @@ OF_A_WORKER = {
     "SnapshotRequest",
     "Timeline",
     "WorkerHello",
-    "WorkerReport",
+    "RankReport",
 }
 
 

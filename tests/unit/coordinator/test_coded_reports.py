@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from seamark import RestartAbort
-from seamark._base.exceptions import BucketAbort, RunRefused, StoppedAsDifferent, StoreUnreachableError
+from seamark._base.aborts import BucketAbort, RunRefused, StoppedAsDifferent
+from seamark._base.exceptions import StoreUnreachableError
 from seamark._base.shortening import run_with
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._objects.outages import unreachable
@@ -29,13 +30,13 @@ from seamark.protocol.messages import (
     LossReport,
     Note,
     OutageReport,
+    RankReport,
     ResumeVerdict,
     SaveReport,
     SharedState,
     StepLoss,
     TrainingReport,
     WorkerExited,
-    WorkerReport,
     advice,
 )
 from seamarkd.common.detectors import bad_step_in, code_of, is_own
@@ -62,7 +63,7 @@ OUTAGE = f"can't read objects in s3://b: {unreachable('the connection is refused
 
 @pytest.mark.parametrize("report", [*IN_JSON, Note("look", "later", OPTIONS), HardwareReport("a bit"), BucketReport()])
 def test_a_report_loses_nothing_on_its_way_through_an_older_agent(report):
-    message = WorkerReport(*WHO, report)
+    message = RankReport(*WHO, report)
     assert decode(encode(message)) == message
     assert legacy.in_present_form(decode(encode(legacy.as_shared_state(message)))) == message
 
@@ -71,7 +72,7 @@ def test_a_report_loses_nothing_on_its_way_through_an_older_agent(report):
 def test_a_report_of_an_older_rank_is_recognized_without_its_kind(report):
     fields = msgspec.to_builtins(report)
     del fields["type"]
-    assert legacy.in_present_form(SharedState(*WHO, 0, json.dumps(fields))) == WorkerReport(*WHO, report)
+    assert legacy.in_present_form(SharedState(*WHO, 0, json.dumps(fields))) == RankReport(*WHO, report)
 
 
 def test_a_shared_state_is_no_report_whatever_its_keys():
@@ -80,7 +81,7 @@ def test_a_shared_state_is_no_report_whatever_its_keys():
 
 
 def test_a_note_that_is_too_long_for_json_still_reaches_an_older_peer():
-    message = decode(encode(legacy.as_shared_state(WorkerReport(*WHO, Note("字" * 16_000)))))
+    message = decode(encode(legacy.as_shared_state(RankReport(*WHO, Note("字" * 16_000)))))
     assert message.notice == "字" * 16_000
 
 
@@ -172,9 +173,9 @@ def bench():
         (AbortJob(*WHO, "any words", advice.BUCKET_UNREACHABLE), True),
         (AbortJob(*WHO, OUTAGE), True),
         (AbortJob(*WHO, OUTAGE, advice.OTHER_END), False),
-        (WorkerReport(*WHO, BucketReport()), True),
-        (WorkerReport("job", "job/0", "an earlier process", BucketReport()), False),
-        (WorkerReport(*WHO, OutageReport(f"ConnectionError: {OUTAGE}")), False),
+        (RankReport(*WHO, BucketReport()), True),
+        (RankReport("job", "job/0", "an earlier process", BucketReport()), False),
+        (RankReport(*WHO, OutageReport(f"ConnectionError: {OUTAGE}")), False),
     ],
 )
 def test_the_job_knows_whether_its_own_bucket_has_failed(bench, message, has_failed):
@@ -190,7 +191,7 @@ def test_an_uncaught_error_of_the_bucket_counts_without_a_report(bench, kind, ge
 
 def test_coded_notes_have_the_texts_of_the_notes(bench):
     for number in range(MOST_NOTES + 5):
-        bench.send(WorkerReport(*WHO, Note(f"{number} " + "x" * 3_000, advice.NOT_PROTECTED)))
+        bench.send(RankReport(*WHO, Note(f"{number} " + "x" * 3_000, advice.NOT_PROTECTED)))
     assert [note.text for note in bench.job.coded_notes] == bench.job.notes[:MOST_NOTES]
     (listed,) = bench.core.status(bench.now, 1).jobs
     assert [note.text for note in listed.coded_notes] == listed.notes[:MOST_NOTES]
@@ -198,7 +199,7 @@ def test_coded_notes_have_the_texts_of_the_notes(bench):
 
 def test_only_the_notes_of_older_releases_are_searched(bench):
     text = f"not protected: it may be another run{run_with(OPTIONS)}"
-    bench.send(WorkerReport(*WHO, Note(text, advice.OTHER_NOTE)))
+    bench.send(RankReport(*WHO, Note(text, advice.OTHER_NOTE)))
     assert bench.job.coded_notes == restarted(bench).job.coded_notes == []
 
     later = Coordinator(9)

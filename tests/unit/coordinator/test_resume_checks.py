@@ -16,9 +16,9 @@ from seamark.protocol.messages import (
     IncidentsRequest,
     JobTime,
     LossReport,
+    RankReport,
     ResumeVerdict,
     StepLoss,
-    WorkerReport,
 )
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.measures import measure
@@ -42,7 +42,7 @@ class Checked(Bench):
 
     def tell(self, report, incarnation=""):
         who = "job", "job/0", incarnation or f"g{self.job.generation}r0"
-        return self.send(WorkerReport(*who, report))
+        return self.send(RankReport(*who, report))
 
     def start_again(self):
         self.all_stopped()

@@ -155,8 +155,8 @@ assert seamark._worker.stops.interrupt.RestartInterrupt is seamark.inprocess.exc
 assert seamark.fault_tolerance.worker_page is seamark.canaries.worker_page
 import seamark._worker.connection.agent_client
 from seamark.protocol.legacy import as_shared_state
-from seamark.protocol.messages.reports import Note, WorkerReport
-assert as_shared_state(WorkerReport('job', 'member', 'incarnation', Note('a text'))).job == 'job'
+from seamark.protocol.messages.reports import Note, RankReport
+assert as_shared_state(RankReport('job', 'member', 'incarnation', Note('a text'))).job == 'job'
 """
 
 

@@ -51,4 +51,4 @@ def test_no_two_classes_of_the_client_share_a_name() -> None:
     trees = (ast.parse(path.read_text()) for path in SOURCES if path.is_relative_to(ROOT / "client"))
     names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
     # Earlier releases have made these public in two modules.
-    assert {name for name, count in names.items() if count > 1} == {"AutoResume", "Manager", "SeamarkCallback"}
+    assert {name for name, count in names.items() if count > 1} == {"AutoResume", "Manager", "Note", "SeamarkCallback"}

@@ -6,7 +6,7 @@ import sys
 
 from seamark._auto.phases import REPLAY
 from seamark._auto.run.script_run import current_run
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.errors.hook_errors import has_failed, tell_unprotected
 

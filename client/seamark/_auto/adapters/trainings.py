@@ -27,8 +27,8 @@ from seamark._auto.run.script_run import RANKS, UNPROTECTED, ScriptRun, current_
 from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
-from seamark._base.exceptions import RunRefused
 from seamark._base.job_settings import SAME_RUN
 from seamark._base.shortening import run_with
 from seamark._engine.pacing import Failures

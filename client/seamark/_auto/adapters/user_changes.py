@@ -14,8 +14,8 @@ from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
 from seamark._auto.record.parent import Parent
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import RESUME_STEP, SKIP_STEPS
-from seamark._base.exceptions import RunRefused
 from seamark._base.job_settings import SAME_RUN
 from seamark._base.shortening import listed, run_with
 from seamark._base.step_ranges import parse_step_ranges

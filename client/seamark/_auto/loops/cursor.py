@@ -22,7 +22,8 @@ from seamark._auto.loops.level import Level
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.pacing import NEVER

@@ -35,7 +35,8 @@ from seamark._auto.loops.meeting import Meeting
 from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
 from seamark._auto.run.script_run import ScriptRun
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY
 from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.lifecycle import Lifecycle

@@ -23,8 +23,8 @@ from seamark._auto.phases import is_loop
 from seamark._auto.record import names, stored_records
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._auto.record.stored_records import RecordUploader
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
-from seamark._base.exceptions import RunRefused
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
 from seamark._worker.host.host_memory import HostMemory

@@ -29,7 +29,7 @@ from seamark._auto.record.events import (
 )
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._base import urls
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._base.shortening import listed
 from seamark._objects.locations import any_store
 from seamark._objects.store import abort_after

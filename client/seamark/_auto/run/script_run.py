@@ -41,6 +41,7 @@ from seamark._auto.sync.disks import disk_of
 from seamark._auto.sync.from_parent import restore_outputs_of
 from seamark._auto.sync.of_run import TRAVELS, Travel
 from seamark._base import urls
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
@@ -51,7 +52,7 @@ from seamark._base.environment import (
     RESUME_FROM,
     RESUME_STEP,
 )
-from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort, RunRefused
+from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after

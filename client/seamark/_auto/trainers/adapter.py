@@ -54,7 +54,8 @@ from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base import urls
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable

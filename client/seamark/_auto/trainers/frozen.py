@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._state.checksums import checksum
 from seamark._state.encoding import bytes_of
 from seamark._state.last_bits import Sketcher, name_other_last_bits

@@ -14,8 +14,8 @@ import weakref
 import torch
 
 from seamark._base import urls
+from seamark._base.aborts import StoppedAsDifferent
 from seamark._base.environment import STOP_IF_DIFFERENT
-from seamark._base.exceptions import StoppedAsDifferent
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss

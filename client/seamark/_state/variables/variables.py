@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import torch
 
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._base.user_code import is_users_class
 from seamark._state.known_losses import note_lost
 from seamark._state.random_numbers import is_generator, set_state

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from seamark._base.exceptions import RestartAbort, RunRefused
+from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import RestartAbort
 from seamark._state.layout import check_divisible, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata

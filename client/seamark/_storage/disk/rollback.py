@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._base.shortening import listed
 from seamark._objects.saves import ROLLBACK
 from seamark._state.schema import Shard

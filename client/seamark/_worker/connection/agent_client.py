@@ -16,10 +16,10 @@ from seamark._base.environment import TAKES_REPORTS, WorkerEnvironment
 from seamark.protocol import legacy, sockets
 from seamark.protocol.codec import ProtocolError, decode, encode
 from seamark.protocol.messages import Acknowledged, Message
-from seamark.protocol.messages.reports import WorkerReport
+from seamark.protocol.messages.reports import RankReport
 
 _agent_is_older = False
-"""Whether an agent that takes no ``WorkerReport`` has replaced the one that started this process."""
+"""Whether an agent that takes no ``RankReport`` has replaced the one that started this process."""
 
 
 class Outbox:
@@ -132,7 +132,7 @@ def deliver(worker: WorkerEnvironment, message: Message, timeout_ms: int) -> boo
         zmq.Context() as context,
         closing(AgentClient(worker.address, secrets.token_hex(8), context=context)) as agent,
     ):
-        if isinstance(message, WorkerReport):
+        if isinstance(message, RankReport):
             return _deliver_report(agent, worker, message, timeout_ms)
         if TAKES_REPORTS not in os.environ:
             # The agent may be of release 0.1.0. A coordinator finds the code of an abort in its text.
@@ -147,7 +147,7 @@ def _send_with_receipt(agent: AgentClient, worker: WorkerEnvironment, message: M
     return agent.wait(timeout_ms)
 
 
-def _deliver_report(agent: AgentClient, worker: WorkerEnvironment, report: WorkerReport, timeout_ms: int) -> bool:
+def _deliver_report(agent: AgentClient, worker: WorkerEnvironment, report: RankReport, timeout_ms: int) -> bool:
     """Sends a report in the form that the agent takes. Returns whether it has arrived."""
     global _agent_is_older
     if TAKES_REPORTS in os.environ and not _agent_is_older:

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from seamark._base import urls
+from seamark._base.aborts import BucketAbort, RunRefused, StoppedAsDifferent
 from seamark._base.environment import WorkerEnvironment
-from seamark._base.exceptions import BucketAbort, MissingEnvironmentError, RestartAbort, RunRefused, StoppedAsDifferent
+from seamark._base.exceptions import MissingEnvironmentError, RestartAbort
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
@@ -250,9 +251,9 @@ def _handlers() -> list[logging.Handler]:
 
 def send_report(report: AnyReport, *, may_hurry: bool = False) -> bool:
     """Sends a report to the coordinator, if any, from any thread. Returns whether the agent has received it."""
-    from seamark.protocol.messages.reports import WorkerReport
+    from seamark.protocol.messages.reports import RankReport
 
-    return hand_over(WorkerReport, report=report, may_hurry=may_hurry)
+    return hand_over(RankReport, report=report, may_hurry=may_hurry)
 
 
 def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: object) -> bool:

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import cast
 
+from seamark._base.aborts import RunRefused
 from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME, SKIP_STEPS
-from seamark._base.exceptions import RunRefused
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import abort_job, tell_user

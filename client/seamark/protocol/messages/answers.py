@@ -16,7 +16,7 @@ class Welcome(Message, frozen=True):
     changes. ``tell_jobs``: the coordinator was restored from a copy. The agent sends it the ``Roster`` of each of its
     jobs, and then introduces itself again with ``told_jobs``. ``tell_code``: the coordinator takes ``JobCode``.
     ``tell_warm``: it takes ``WarmReport``. ``tell_stalls``: it decides from ``JobProgress.stalls`` whether a job hangs.
-    ``takes_reports``: it takes ``WorkerReport``.
+    ``takes_reports``: it takes ``RankReport``.
     """
 
     type_id = 2

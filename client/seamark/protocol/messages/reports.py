@@ -110,7 +110,7 @@ AnyReport: TypeAlias = (
 )
 
 
-class WorkerReport(Message, frozen=True):
+class RankReport(Message, frozen=True):
     """Carries one report, whose field ``type`` names its kind. It is sent once, and only the agent acknowledges it.
 
     Releases up to 0.6.0 get and send it in another form (``legacy.py``).

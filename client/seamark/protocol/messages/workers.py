@@ -248,7 +248,7 @@ class Timeline(Message, frozen=True):
 class SharedState(Message, frozen=True):
     """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
 
-    Version 0 is no shared state, but the form that a ``WorkerReport`` has for releases up to 0.6.0 (``legacy.py``).
+    Version 0 is no shared state, but the form that a ``RankReport`` has for releases up to 0.6.0 (``legacy.py``).
     """
 
     type_id = 27

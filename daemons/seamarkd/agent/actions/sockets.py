@@ -35,12 +35,12 @@ from seamark.protocol.messages import (
     NodeGpus,
     NodeHello,
     NodeRefusals,
+    RankReport,
     Refused,
     Snapshot,
     SnapshotRequest,
     Timeline,
     Welcome,
-    WorkerReport,
 )
 from seamark.protocol.sockets import check_address, connect, make_socket
 from seamarkd.agent.rules.core import Agent
@@ -123,7 +123,7 @@ class AgentSockets:
         """Whether the lighthouse is of release 0.1.0. True until it says otherwise."""
         self._release_known = False
         self._takes_reports = False
-        """Whether the coordinator has said that it takes ``WorkerReport``."""
+        """Whether the coordinator has said that it takes ``RankReport``."""
         self._missed_news: set[str] = set()
         """Jobs with a worker that could not be sent a failure event."""
         self._hello: NodeHello | None = None
@@ -214,7 +214,7 @@ class AgentSockets:
         if self._coordinator is not None:
             if self._first_release and isinstance(message, Timeline) and message.whereabouts is not None:
                 return
-            if isinstance(message, WorkerReport) and not self._takes_reports:
+            if isinstance(message, RankReport) and not self._takes_reports:
                 message = as_shared_state(message)
             if self._first_release:
                 message = message.for_first_release()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from seamark._base.urls import is_url
-from seamark.protocol.messages import SaveReport, WorkerReport
+from seamark.protocol.messages import RankReport, SaveReport
 from seamarkd.agent.rules.state import Node
 
 INTERVAL = 5.0
@@ -58,7 +58,7 @@ class DirectoryWatch:
         self._saves: dict[str, str] = {}
         """By job: the directory to which a rank of this node saves. The script may have chosen it."""
 
-    def heard(self, message: WorkerReport) -> None:
+    def heard(self, message: RankReport) -> None:
         """Records the checkpoint directory named in a rank's save report."""
         if isinstance(message.report, SaveReport):
             self._saves[message.job] = message.report.directory

@@ -30,6 +30,7 @@ from seamark.protocol.messages import (
     ProbeNodes,
     QuorumAnswer,
     QuorumReset,
+    RankReport,
     ReadLog,
     Refused,
     ReportFailure,
@@ -47,7 +48,6 @@ from seamark.protocol.messages import (
     Welcome,
     WorkerHello,
     WorkerRegistered,
-    WorkerReport,
 )
 from seamarkd.agent.rules.effects import (
     AnswerLogs,
@@ -216,7 +216,7 @@ class Agent:
                 return [ToLighthouse(message)]
             case MemberStuck():
                 return self.workers.stuck(now, incarnation, message)
-            case WorkerReport():
+            case RankReport():
                 return [ToCoordinator(message), ToWorker(incarnation, Acknowledged(0))]
             case SharedState():
                 return [ToCoordinator(legacy.in_present_form(message))]

@@ -29,10 +29,10 @@ from seamark.protocol.messages import (
     Message,
     NodeLeft,
     Note,
+    RankReport,
     ReportFailure,
     Roster,
     WorkerExited,
-    WorkerReport,
     WorkerStarted,
 )
 from seamarkd.agent.rules.effects import (
@@ -414,7 +414,7 @@ def hung_at_exit(job: str, member: str, incarnation: str, what: str, *, incomple
 
 def note(job: str, member: str, incarnation: str, text: str, code: str = OTHER_NOTE) -> Effect:
     """Returns the effect that shows the user a note about a worker."""
-    return ToCoordinator(WorkerReport(job, member, incarnation, Note(text, code)))
+    return ToCoordinator(RankReport(job, member, incarnation, Note(text, code)))
 
 
 def _kill(job: Job, worker: Worker) -> SignalWorker:

@@ -1,4 +1,4 @@
-"""What ranks report about themselves in a ``WorkerReport``: notes, saves, errors, drills and verdicts."""
+"""What ranks report about themselves in a ``RankReport``: notes, saves, errors, drills and verdicts."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from seamark.protocol.messages import (
     LossReport,
     Note,
     OutageReport,
+    RankReport,
     ResumeVerdict,
     SaveReport,
     TrainingReport,
-    WorkerReport,
 )
 from seamarkd.common.older_releases import coded_note, is_older_bucket_error
 from seamarkd.coordinator.handlers.quarantine import Quarantine
@@ -37,7 +37,7 @@ class RankReports:
         self._cluster = cluster
         self._quarantine = quarantine
 
-    def reported(self, now: float, job: Job, message: WorkerReport) -> list[Effect]:
+    def reported(self, now: float, job: Job, message: RankReport) -> list[Effect]:
         """Records a report. A job that has changed is stored, unless the rank's exit is about to do that."""
         has_changed = False
         report = message.report
@@ -70,7 +70,7 @@ class RankReports:
                 assert_never(report)
         return [persist(job), *self._cluster.notify_followers(job)] if has_changed else []
 
-    def _take_verdict(self, now: float, job: Job, message: WorkerReport, verdict: ResumeVerdict) -> bool:
+    def _take_verdict(self, now: float, job: Job, message: RankReport, verdict: ResumeVerdict) -> bool:
         """Records the verdict on a resume. Returns whether it is new."""
         known = job.processes.get(message.member)
         # After a restart of the coordinator, the processes of a running job are not known at once.
@@ -83,7 +83,7 @@ class RankReports:
         return True
 
 
-def is_from_latest_process(job: Job, message: WorkerReport | AbortJob) -> bool:
+def is_from_latest_process(job: Job, message: RankReport | AbortJob) -> bool:
     """Whether the message comes from the latest process of its member."""
     process = job.processes.get(message.member)
     return process is not None and process.incarnation == message.incarnation
@@ -105,7 +105,7 @@ def _take_error(job: Job, report: ErrorReport) -> None:
         job.restore_errors = job.restore_errors.after(report, job.generation, LEAVE_OUT.read(job.spec.env))
 
 
-def _take_drill(job: Job, message: WorkerReport, report: DrillReport) -> None:
+def _take_drill(job: Job, message: RankReport, report: DrillReport) -> None:
     if not report.called_off:
         node = job.processes[message.member].node
         job.drill = Drill(job.generation, message.member, message.incarnation, report.drill_rank, node, report.step)

@@ -56,7 +56,7 @@ EXPECTED = {
     "AbortJob": "lighthouse: client; coordinator: node guest; agent: worker",
     "JobAborted": NO_RECEIVER_ACCEPTS,
     "SharedState": "coordinator: node guest; agent: worker",
-    "WorkerReport": "coordinator: node guest; agent: worker",
+    "RankReport": "coordinator: node guest; agent: worker",
     "FailureEvent": NO_RECEIVER_ACCEPTS,
     "QuorumEvent": NO_RECEIVER_ACCEPTS,
     "CompletedEvent": NO_RECEIVER_ACCEPTS,

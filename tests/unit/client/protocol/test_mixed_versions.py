@@ -92,7 +92,7 @@ NEW = {
     *("Welcome.tell_warm", "KeepWarm", "WarmReport", "WarmOrder", "JobImports", "Acknowledged.note"),
     *("SharedState.hardware_fault", "DrillReport", "ErrorReport"),
     *("ResumeVerdict", "LossReport", "StepLoss"),
-    *("WorkerReport", "HardwareReport", "Welcome.takes_reports", "Cause.code", "Cause.is_own"),
+    *("RankReport", "HardwareReport", "Welcome.takes_reports", "Cause.code", "Cause.is_own"),
     *("Note", "JobStatus.coded_notes", "AbortJob.code", "AbortJob.options"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise

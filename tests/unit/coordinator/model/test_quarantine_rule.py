@@ -12,8 +12,8 @@ from seamark.protocol.messages import (
     HardwareReport,
     MemberFaulted,
     Note,
+    RankReport,
     WorkerExited,
-    WorkerReport,
 )
 from seamarkd.common.hardware_signs import calls_for_checks, sign_in_cause, sign_in_exit
 from seamarkd.coordinator.model.quarantine import (
@@ -90,8 +90,8 @@ def test_which_faults_of_a_function_point_to_the_hardware(cause: Cause, is_sign:
 
 
 def test_the_report_of_a_worker_calls_for_checks() -> None:
-    assert calls_for_checks(WorkerReport("j", "j/1", "i", HardwareReport("a bit flipped")))
-    assert not calls_for_checks(WorkerReport("j", "j/1", "i", Note("hello")))
+    assert calls_for_checks(RankReport("j", "j/1", "i", HardwareReport("a bit flipped")))
+    assert not calls_for_checks(RankReport("j", "j/1", "i", Note("hello")))
 
 
 def signs(*ago: float, group: int = 1, job: str = "j", excused: bool = False) -> list[Sign]:

@@ -31,7 +31,7 @@ from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.lightning import loop as inside
 from seamark._auto.trainers.lightning.data import Loaders
 from seamark._auto.trainers.lightning.files import Files
-from seamark._base.exceptions import RunRefused
+from seamark._base.aborts import RunRefused
 from seamark._base.patching import replaced, wrapped
 from seamark._base.urls import is_url
 from seamark._engine.training_run import explained
