@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from seamark._base.shortening import RUN_WITH, UNPROTECTED, without_whole_list
 from seamark.failures.kinds import PEER_IS_GONE
 from seamark.protocol import cause_codes, messages
-from seamark.protocol.messages import AbortJob, Cause, Incident, JobStatus, Note, SavingStep, advice
+from seamark.protocol.messages import AbortJob, Cause, Failure, Incident, JobStatus, Note, SavingStep, advice
 from seamarkd.common import last_lines
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.common.outcomes import after_quorum
@@ -34,6 +34,15 @@ def coded_cause(cause: Cause) -> Cause:
         return cause
     is_own = cause.kind == "exception" and _RAISED_AFTER.fullmatch(cause.text.rpartition("\n")[2]) is not None
     return replace(cause, code=_code_in(cause) or cause_codes.OTHER, is_own=is_own)
+
+
+def with_coded_causes(incident: Incident) -> Incident:
+    """Returns a stored incident in which each cause has its code."""
+
+    def coded(failures: list[Failure]) -> list[Failure]:
+        return [replace(failure, cause=coded_cause(failure.cause)) for failure in failures]
+
+    return replace(incident, failures=coded(incident.failures), consequences=coded(incident.consequences))
 
 
 def _code_in(cause: Cause) -> str:
@@ -114,10 +123,6 @@ def _suggested_options(text: str) -> tuple[str, ...]:
         return ()  # A long text was cut off within quotes.
 
 
-# --- (end of reports) ----------------------------------------------------------------------------------------
-#
-#
-#
 # --- what coordinators have decided --------------------------------------------------------------------------
 
 _SAVING = re.compile(rf"{last_lines.SAVES} (\d+) to (.*)", re.DOTALL)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
 from seamarkd.common.json_records import from_json
+from seamarkd.common.older_releases import with_coded_causes
 from seamarkd.coordinator.model.incidents import KEPT
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
@@ -80,7 +81,8 @@ class DatabaseReader:
         rows = self._connection.execute(
             "SELECT record FROM incidents WHERE job = ? ORDER BY number DESC LIMIT ?", (job, KEPT)
         ).fetchall()
-        return _decode_readable(f"incidents of job {job}", rows[::-1], Incident)
+        stored = _decode_readable(f"incidents of job {job}", rows[::-1], Incident)
+        return [with_coded_causes(incident) for incident in stored]
 
     def datasets(self, job: str) -> list[tuple[int, Dataset]]:
         """The data sets of a job, by number."""
