@@ -124,6 +124,19 @@ def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.parametrize(("part", "what"), [("/outputs/", "its last upload"), ("/final-1/", "its final checkpoint")])
+def test_an_outage_after_the_script_has_ended_gives_exit_code_2(s3, bucket, monkeypatch, part, what):
+    monkeypatch.setenv("STEPS", "20")
+    monkeypatch.setenv("SEAMARK_BUCKET_TIMEOUT", "1")
+    monkeypatch.setenv("SEAMARK_OUTAGE_TIMEOUT", "0")
+    with Machine(bucket, script=[SCRIPT], every="never") as machine:
+        s3.fault = lambda method, path: 500 if method == "PUT" and part in path else None
+        (machine.home / "hold").unlink()
+        assert machine.job.wait(120) == 2, machine.text
+        assert what in machine.text
+
+
+@pytest.mark.timeout(400)
 def test_a_job_whose_last_upload_fails_has_not_succeeded_and_the_next_stores_the_end(s3, bucket, monkeypatch):
     monkeypatch.setenv("STEPS", "20")
     with Machine(bucket, script=[SCRIPT], ranks=1, every="never") as machine:
