@@ -17,7 +17,7 @@ from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS
 from seamark.listening.connection import Subscription
 from seamark.listening.inbox import Inbox, ListenerClosedError
 from seamark.listening.tracker import Delivery, FailureTracker
-from seamark.protocol.default_addresses import own_lighthouse
+from seamark.protocol.own_cluster import find_lighthouse
 from seamark.protocol.sockets import check_address
 
 
@@ -35,8 +35,8 @@ class FailureListener:
 
     Args:
         lighthouse: the lighthouse's address for requests, ``tcp://HOST:PORT``; by default
-            ``$SEAMARK_LIGHTHOUSE_ADDRESS``, or your own cluster on this host.
-        events: the address of its published events; by default ``$SEAMARK_LIGHTHOUSE_EVENTS``, or your own cluster.
+            ``$SEAMARK_LIGHTHOUSE_ADDRESS``, or that of the cluster that ``seamark status`` shows.
+        events: the address of its published events; by default ``$SEAMARK_LIGHTHOUSE_EVENTS``, or that cluster's.
         job: the only job to listen to; None for all.
         group: the only group to listen to, ``"ranks"`` or ``"replicas"``; None for both.
         include_current: first deliver the failures whose members have not come back yet.
@@ -67,14 +67,13 @@ class FailureListener:
             raise ValueError(f"queue_size must be at least 1, not {queue_size}")
         requests = lighthouse if lighthouse is not None else os.environ.get(LIGHTHOUSE_ADDRESS, "")
         published = events if events is not None else os.environ.get(LIGHTHOUSE_EVENTS, "")
-        if not requests and not published:
-            requests, published = own_lighthouse()
-        _check("lighthouse", requests, LIGHTHOUSE_ADDRESS)
-        _check("events", published, LIGHTHOUSE_EVENTS)
+        found = find_lighthouse(requests, published)
+        _check("lighthouse", found.address, LIGHTHOUSE_ADDRESS)
+        _check("events", found.events, LIGHTHOUSE_EVENTS)
         self._has_callback = on_failure is not None
         self._inbox = Inbox(FailureTracker(job, group, include_current, recoveries=recoveries), queue_size, on_failure)
         self._pid = os.getpid()
-        self._subscription = Subscription(self._inbox, requests, published, job)
+        self._subscription = Subscription(self._inbox, found, job)
 
     def __enter__(self) -> Self:
         return self

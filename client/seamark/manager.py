@@ -35,7 +35,6 @@ from msgspec import Struct
 
 from seamark._base.environment import ADDRESS, INCARNATION
 from seamark.protocol.interfaces import interface_towards, is_loopback, own_address, torch_sockets
-from seamark.protocol.keys import client_key
 from seamark.protocol.messages import (
     CommitDecision,
     CommitVote,
@@ -44,12 +43,11 @@ from seamark.protocol.messages import (
     RankQuorum,
     Replica,
 )
-from seamark.protocol.sockets import encrypted
 from seamark.replicas import options
 from seamark.replicas.agent_link import introduce
 from seamark.replicas.collectives import Collectives
 from seamark.replicas.gpu import finish_kernels
-from seamark.replicas.group_store import GroupStore, lighthouse_address, own_address_towards
+from seamark.replicas.group_store import GroupStore, lighthouse_of, own_address_towards
 from seamark.replicas.healing import HealingError, StateServer
 from seamark.replicas.manager_rules import ManagerSettings
 from seamark.replicas.manager_thread import LOCAL, ManagerThread
@@ -118,7 +116,7 @@ class Manager:
         use_async_quorum: ask for the quorum during the forward pass. Then a group that heals misses that step.
         store_addr, store_port: the TCPStore of this replica group; MASTER_ADDR and MASTER_PORT if None. A replica group
             of one rank starts its own if there is none.
-        lighthouse_addr: ``tcp://HOST:PORT``; if None, SEAMARK_LIGHTHOUSE_ADDRESS, or your own cluster on this host.
+        lighthouse_addr: ``tcp://HOST:PORT``; if None, SEAMARK_LIGHTHOUSE_ADDRESS, or that of ``seamark status``.
         lighthouse_heartbeat_interval_seconds: the time between two heartbeats.
         lighthouse_join_timeout_seconds: how long a quorum waits for a replica group that sends heartbeats but does not
             join; if None, the lighthouse's join timeout.
@@ -187,8 +185,10 @@ class Manager:
         self._state_dict = state_dict
         self._load_state_dict = load_state_dict
         self._pid = os.getpid()
-        lighthouse = lighthouse_address(lighthouse_addr)
-        self._key = client_key() if encrypted(lighthouse) else None
+        found = lighthouse_of(lighthouse_addr)
+        lighthouse = found.address
+        self._key = found.key()
+        self._keys_directory = found.keys
         host = own_address(hostname, lighthouse) if hostname else own_address_towards(lighthouse)
         if not is_loopback(host) and (interface := interface_towards(host)):
             os.environ |= torch_sockets(interface, os.environ)
@@ -250,7 +250,8 @@ class Manager:
                 lighthouse=lighthouse,
                 heartbeat_interval=heartbeat_interval,
             )
-            manager = self._manager_thread = ManagerThread(self._context, settings, host, self._key)
+            manager = ManagerThread(self._context, settings, host, self._key, self._keys_directory)
+            self._manager_thread = manager
             self._cleanup.callback(manager.close)
             manager.start()
             self._store.announce_manager(manager.address, self.replica_id)

@@ -9,7 +9,8 @@ Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legac
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``nccl_files``,
 ``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
 
-Files and text: ``disk_space``, ``files``, ``passwords``, ``script_files``, ``shell``, ``shortening`` and ``urls``.
+Files and text: ``disk_space``, ``files``, ``hostnames``, ``passwords``, ``script_files``, ``shell``, ``shortening``,
+``text_files``, ``toml_files`` and ``urls``.
 """
 
 from seamark._base.legacy_modules import share_loaded_modules

@@ -16,9 +16,10 @@ import zmq
 
 from seamark._base.scheduling import be_prompt, prompt
 from seamark.protocol.codec import ProtocolError, decode, encode
-from seamark.protocol.keys import Key, client_key
+from seamark.protocol.keys import Key
 from seamark.protocol.messages import Event, EventBeat, Snapshot, SnapshotRequest
-from seamark.protocol.sockets import connect, encrypted, make_socket, receive
+from seamark.protocol.own_cluster import Lighthouse
+from seamark.protocol.sockets import connect, make_socket, receive
 from seamark.protocol.topics import topics
 
 log = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ class Connection:
     Raises a ValueError if an address or the cluster's keys can't be used.
     """
 
-    def __init__(self, lighthouse: str, events: str, job: str | None) -> None:
+    def __init__(self, lighthouse: Lighthouse, job: str | None) -> None:
         self._subscribers: tuple[Subscriber, ...] = ()
         """The current subscribers. The tuple is replaced atomically, so the thread never sees a partial update."""
         self._request = 0
@@ -66,11 +67,11 @@ class Connection:
         """Deferred removals of subscribers that unsubscribed inside a callback."""
         self._context: zmq.Context[Any] = zmq.Context()
         try:
-            key = client_key() if encrypted(lighthouse) or encrypted(events) else None
+            key = lighthouse.key()
             # The first socket starts ZeroMQ's thread, which receives the events.
             with prompt():
-                self._requests = _connected(self._context, key, zmq.DEALER, lighthouse)
-            self._events = _connected(self._context, key, zmq.SUB, events, topics(job))
+                self._requests = _connected(self._context, key, zmq.DEALER, lighthouse.address)
+            self._events = _connected(self._context, key, zmq.SUB, lighthouse.events, topics(job))
             self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         except BaseException:
             self._context.destroy(linger=0)
@@ -169,7 +170,7 @@ class Connection:
             log.warning("dropped a frame of the lighthouse: %s (reason %s)", error, error.reason)
 
 
-_connections: dict[tuple[int, str, str, str | None], Connection] = {}
+_connections: dict[tuple[int, Lighthouse, str | None], Connection] = {}
 """The open connections, keyed by PID, addresses and job.
 
 The PID keeps a forked child from using its parent's connections.
@@ -189,13 +190,13 @@ os.register_at_fork(after_in_child=_reset_lock)
 class Subscription:
     """Attaches a subscriber to this process's `Connection` for the given addresses and job, creating it if needed."""
 
-    def __init__(self, subscriber: Subscriber, lighthouse: str, events: str, job: str | None) -> None:
+    def __init__(self, subscriber: Subscriber, lighthouse: Lighthouse, job: str | None) -> None:
         self._subscriber = subscriber
-        self._key = (os.getpid(), lighthouse, events, job)
+        self._key = (os.getpid(), lighthouse, job)
         with _lock:
             connection = _connections.get(self._key)
             if connection is None or not connection.add(subscriber):
-                connection = _connections[self._key] = Connection(lighthouse, events, job)
+                connection = _connections[self._key] = Connection(lighthouse, job)
                 connection.add(subscriber)
         self._connection = connection
 

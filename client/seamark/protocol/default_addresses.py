@@ -1,7 +1,6 @@
 """The default addresses of a user's cluster on this host: Unix sockets that no other user can reach.
 
-The daemons take their default addresses from here. A Manager or FailureListener without an address finds their
-lighthouse here.
+``own_cluster`` decides whether they apply.
 """
 
 from __future__ import annotations
@@ -29,6 +28,19 @@ def chosen_run_directory(environ: Mapping[str, str], uid: int) -> Path:
     if base and not Path(base).is_relative_to(SESSION_DIRECTORIES):
         return Path(base) / "seamark"
     return Path("/run/seamark") if uid == 0 else Path(f"/tmp/seamark-{uid}")
+
+
+def default_state_directory(environ: Mapping[str, str], uid: int) -> Path | None:
+    """The path of the state directory, whether it exists or not; None if the user has no home directory."""
+    base = environ.get("XDG_STATE_HOME")
+    if base:
+        return Path(base) / "seamark"
+    if uid == 0:
+        return Path("/var/lib/seamark")
+    try:
+        return Path.home() / ".local/state/seamark"
+    except RuntimeError:
+        return None
 
 
 def directory_of_sockets(run: Path) -> Path:
@@ -78,17 +90,3 @@ def listens(path: Path) -> bool:
         except OSError:
             return False
     return True
-
-
-def own_lighthouse(environ: Mapping[str, str] = os.environ) -> tuple[str, str]:
-    """Returns the lighthouse's request and event addresses in this user's running cluster, or else the shared one.
-
-    Both are empty if neither runs. Raises a PermissionError if the run directory belongs to another user.
-    """
-    run = Path(environ.get("SEAMARK_PATHS_RUN") or chosen_run_directory(environ, os.geteuid()))
-    claim(run)
-    claim(directory_of_sockets(run))
-    for addresses in (own_addresses(run), shared_addresses()):
-        if listens(Path(addresses["lighthouse.address"].removeprefix("ipc://"))):
-            return addresses["lighthouse.address"], addresses["lighthouse.events"]
-    return "", ""

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from pathlib import Path
 from typing import Any
 
 import zmq
 
-from seamark._base.environment import SECURITY_KEYS
 from seamark.protocol import zap
 from seamark.protocol.authority import Refusal
 from seamark.protocol.keys import AllowList
@@ -28,8 +26,8 @@ LOG_INTERVAL = 60.0
 class AccessCheck:
     """Handles ZeroMQ authentication (ZAP) requests on the manager's thread."""
 
-    def __init__(self, context: zmq.Context[Any]) -> None:
-        self._allowed = AllowList(Path(os.environ[SECURITY_KEYS]))
+    def __init__(self, context: zmq.Context[Any], keys_directory: str) -> None:
+        self._allowed = AllowList(Path(keys_directory))
         self._refreshed_at = time.monotonic()
         self._logged = -LOG_INTERVAL
         self.socket = context.socket(zmq.REP)

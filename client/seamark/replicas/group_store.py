@@ -11,7 +11,6 @@ import torch.distributed as dist
 from seamark._base.environment import ADDRESS, LIGHTHOUSE_ADDRESS, STORE_OFFSET
 from seamark._torch.resolver import no_name_server
 from seamark._torch.store_client import StoreConnection
-from seamark.protocol.default_addresses import own_lighthouse
 from seamark.protocol.interfaces import (
     address_of,
     each_address,
@@ -21,6 +20,7 @@ from seamark.protocol.interfaces import (
     source_towards,
     wait_for_name,
 )
+from seamark.protocol.own_cluster import Lighthouse, find_lighthouse
 
 log = logging.getLogger(__name__)
 
@@ -87,11 +87,17 @@ class GroupStore:
         return address, replica_id
 
 
-def lighthouse_address(given: str | None) -> str:
-    """The lighthouse's address as ZeroMQ takes it; ``HOST:PORT`` and ``http://HOST:PORT`` are accepted, too."""
-    address = given or os.environ.get(LIGHTHOUSE_ADDRESS, "") or own_lighthouse()[0]
-    if not address:
+def lighthouse_of(given: str | None) -> Lighthouse:
+    """A manager's lighthouse: the given one, else the one in the environment, else that of the user's cluster."""
+    named = given or os.environ.get(LIGHTHOUSE_ADDRESS, "")
+    found = find_lighthouse(lighthouse_address(named) if named else "")
+    if not found.address:
         raise ValueError(f"no lighthouse: give lighthouse_addr, or set {LIGHTHOUSE_ADDRESS}=tcp://HOST:PORT")
+    return found
+
+
+def lighthouse_address(address: str) -> str:
+    """The lighthouse's address as ZeroMQ takes it; ``HOST:PORT`` and ``http://HOST:PORT`` are accepted, too."""
     if address.startswith("ipc://"):
         return address
     return ",".join(map(_for_zeromq, address.split(",")))

@@ -39,12 +39,15 @@ class ManagerThread:
         settings: its identity; ``address`` is filled in once the port is known.
         host: this host's address for other hosts.
         key: only replica groups with this key may connect; None lets every process connect.
+        keys_directory: the directory that ``key`` is from.
     """
 
-    def __init__(self, context: zmq.Context[Any], settings: ManagerSettings, host: str, key: Key | None = None) -> None:
+    def __init__(
+        self, context: zmq.Context[Any], settings: ManagerSettings, host: str, key: Key | None, keys_directory: str
+    ) -> None:
         self._context = context
         self._key = key
-        self._access = AccessCheck(context) if key is not None else None
+        self._access = AccessCheck(context, keys_directory) if key is not None else None
         self._lighthouse_address = check_address(settings.lighthouse)
         self._listener = make_socket(context, zmq.ROUTER)
         bind(self._listener, f"tcp://{bracketed(host)}:*", key)

@@ -12,8 +12,8 @@ import shlex
 import sys
 from dataclasses import astuple, dataclass
 
+from seamark._base.hostnames import is_loopback, parse_ip, with_brackets
 from seamarkd.cluster.hostfile import Host, Hostfile, HostfileError, parse
-from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets
 from seamarkd.exit_codes import CONFIGURATION
 
 HOME_KEYS = '"$HOME/.config/seamark/keys"'

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
+from seamark._base.hostnames import normalized, parse_ip, problem_of, without_brackets
+from seamark._base.text_files import HASH_COMMENTS, EncodingError, decode
 from seamark._base.value_checks import range_problem, suggest
-from seamarkd.config.hostnames import normalized, parse_ip, problem_of, without_brackets
-from seamarkd.config.text_files import HASH_COMMENTS, EncodingError, decode
 
 KEYS = ("address", "node", "slots", "agents", "config", "keys", "seamark")
 MAX_SLOTS = ("max_slots", "slots_max")

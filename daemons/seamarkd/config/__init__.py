@@ -1,6 +1,6 @@
 """The configuration of the daemons and commands.
 
 ``settings`` defines the settings, ``loading`` reads them from flags, environment variables and files, and
-``validation`` checks them. The other modules compute defaults (``directories``, ``slots``, ``default_suite``) or parse
-one type of value.
+``validation`` checks them. The other modules compute defaults (``directories``, ``slots``) or parse one type of
+value.
 """

@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
+from seamark._base.hostnames import is_loopback
 from seamark.protocol.interfaces import each_address, host_of, interface_addresses, look_up
-from seamarkd.config.hostnames import is_loopback
+from seamark.protocol.own_cluster import connectable as connectable
 from seamarkd.config.settings import Settings, SettingsError
-
-
-def connectable(address: str) -> str:
-    """Converts a daemon's bind address to an address to connect to, by replacing a wildcard host with loopback."""
-    for wildcard in ("tcp://*:", "tcp://0.0.0.0:"):
-        if address.startswith(wildcard):
-            return f"tcp://127.0.0.1:{address.removeprefix(wildcard)}"
-    if address.startswith("tcp://[::]:"):
-        return f"tcp://[::1]:{address.removeprefix('tcp://[::]:')}"
-    return address
 
 
 def on_loopback(address: str) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from seamark._base.disk_space import NO_ROOM, is_out_of_room
-from seamark.protocol.default_addresses import check_owner, chosen_run_directory
+from seamark.protocol.default_addresses import check_owner, chosen_run_directory, default_state_directory
 from seamarkd.errors import NoRoomError, StateError
 
 MAX_JOB_NAME = 180
@@ -103,15 +103,10 @@ def chosen_state_directory(environ: Mapping[str, str], uid: int) -> Path:
     Raises:
         StateError: the user has no home directory.
     """
-    base = environ.get("XDG_STATE_HOME")
-    if base:
-        return Path(base) / "seamark"
-    if uid == 0:
-        return Path("/var/lib/seamark")
-    try:
-        return Path.home() / ".local/state/seamark"
-    except RuntimeError:
-        raise StateError(f"HOME is not set, and user {uid} has no entry in /etc/passwd: {STATE_ADVICE}") from None
+    path = default_state_directory(environ, uid)
+    if path is None:
+        raise StateError(f"HOME is not set, and user {uid} has no entry in /etc/passwd: {STATE_ADVICE}")
+    return path
 
 
 def private(path: Path) -> Path:
@@ -171,20 +166,3 @@ def standalone_directory() -> Path:
         return even_if_full(lambda: durable(even_if_full(state_directory) / "standalone"))
     except StateError:
         return run_directory() / "standalone"
-
-
-def has_directory(pid: int, path: Path) -> bool:
-    """Whether a path is the same directory for another process as for this one.
-
-    A process in a container has other files with the same paths. For a missing directory, its nearest parent counts.
-    The answer is True if this user has no permission to look.
-    """
-    there = path.absolute()
-    while not there.exists():
-        there = there.parent
-    try:
-        return os.path.samestat(os.stat(f"/proc/{pid}/root{there}"), there.stat())
-    except FileNotFoundError:
-        return False
-    except OSError:
-        return True

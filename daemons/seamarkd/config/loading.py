@@ -1,12 +1,11 @@
 """Reads the settings. A flag overrides the environment, the environment the file, and the file the default.
 
-Without a named file there may be two: this host's (``host_file.py``) overrides the system's.
-Without configured addresses, the settings have those of the user's own cluster (``default_suite.py``).
+The library must find the same cluster, so it has the shared parts: ``seamark.protocol.setting_sources`` reads files and
+variables, and ``seamark.protocol.own_cluster`` supplies the addresses that are not configured.
 """
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -14,16 +13,12 @@ from typing import Any
 
 import msgspec
 
+from seamark._base.hostnames import without_brackets
 from seamark._base.setting_types import SWITCH_WORDS
 from seamark._base.value_checks import suggest
-from seamark.protocol.default_addresses import chosen_run_directory, claim, directory_of_sockets, shared_addresses
-from seamark.protocol.interfaces import each_address
+from seamark.protocol.own_cluster import LOCATION, with_defaults
+from seamark.protocol.setting_sources import Found, address_setting, config_files, named_file, read_sources, variable_of
 from seamark.protocol.sockets import check_address
-from seamarkd.config.addresses import connectable
-from seamarkd.config.default_suite import default_addresses, environment_of_running, held_by_others, started_by_up
-from seamarkd.config.directories import chosen_state_directory
-from seamarkd.config.host_file import host_file, is_own
-from seamarkd.config.hostnames import is_loopback, without_brackets
 from seamarkd.config.settings import (
     ADDRESSES,
     CHOICES,
@@ -36,35 +31,12 @@ from seamarkd.config.settings import (
     Settings,
     SettingsError,
 )
-from seamarkd.config.toml_files import read_toml
-from seamarkd.config.validation import find_problems, parse_endpoint
-from seamarkd.errors import StateError
+from seamarkd.config.validation import find_problems
 
-VARIABLES = {"SEAMARK_" + key.replace(".", "_").upper(): key for key in KEYS}
+VARIABLES = {variable_of(key): key for key in KEYS}
 """The key of each setting, by the name of its environment variable."""
-SYSTEM_FILE = Path("/etc/seamark/seamark.toml")
 SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
 HOST_WATCH = ("agent.health_checks", "agent.health_interval", "agent.health_timeout", "agent.preemption_notice")
-
-Found = dict[str, tuple[str, object]]
-"""Maps each setting's key to the name of its source and its value."""
-
-
-def named_file(config: Path | None, environ: Mapping[str, str]) -> Path | None:
-    """The file that the user names: ``config``, else ``$SEAMARK_CONFIG``."""
-    if config is not None:
-        return config.expanduser()
-    named = environ.get("SEAMARK_CONFIG")
-    return Path(os.path.expanduser(named)) if named else None
-
-
-def config_files(config: Path | None, environ: Mapping[str, str]) -> list[Path]:
-    """Returns the configuration files, highest priority first. An explicitly named file replaces all others."""
-    if named := named_file(config, environ):
-        return [named]
-    host = host_file(environ)
-    found = [host] if host is not None and is_own(host) else []
-    return [*found, SYSTEM_FILE] if SYSTEM_FILE.exists() else found
 
 
 def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> Settings:
@@ -77,23 +49,20 @@ def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, ob
         SettingsError: with all problems of all sources.
     """
     problems: list[str] = []
-    found: Found = {}
-    for path in reversed(config_files(config, environ)):
-        found |= _from_file(path, problems)
-    found |= _from_caller(environ, flags, problems)
+    found = _read(config_files(config, environ), environ, flags, problems)
     values = {key: found[key][1] if key in found else _default(field) for key, field in KEYS.items()}
     problems += [
         f"{found[key][0] if key in found else 'default'}: {key}: {text}" for key, text in find_problems(values)
     ]
-    if not problems and not all(values[key] for key in ADDRESSES):
+    if not problems:
         try:
-            own = {key: value for key, value in _own_suite(environ, values).items() if not values[key]}
-            for address in own.keys() & ADDRESSES:
-                check_address(own[address])
+            location = with_defaults({key: str(values[key]) for key in LOCATION}, environ)
+            for key in ADDRESSES:
+                check_address(location[key])
         except (PermissionError, ValueError) as error:
             problems.append(str(error))
         else:
-            values |= own
+            values |= location
     if problems:
         raise SettingsError(problems)
     return Settings(
@@ -111,11 +80,8 @@ def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: C
         SettingsError: one of these settings is not valid.
     """
     of_files: list[str] = []
-    found: Found = {}
-    for path in reversed(config_files(config, environ)):
-        found |= _from_file(path, of_files)
+    found = _read(config_files(config, environ), environ, {}, of_files)
     problems = of_files.copy()
-    found |= _from_caller(environ, {}, problems)
     own: dict[str, Any] = {key: found[key][1] for key in HOST_WATCH if key in found}
     values = {key: _default(field) for key, field in KEYS.items()} | own
     problems += [f"{found[key][0]}: {key}: {text}" for key, text in find_problems(values) if key in own]
@@ -129,109 +95,33 @@ def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: C
 def chosen_values(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> dict[str, object]:
     """Returns the settings given explicitly through flags, environment variables or a named file, by key."""
     named = named_file(config, environ)
-    found = (_from_file(named, []) if named else {}) | _from_caller(environ, flags, [])
+    found = _read([named] if named else [], environ, flags, [])
     return {key: found[key][1] for key in KEYS if key in found}
 
 
 def file_values(path: Path) -> dict[str, object]:
     """Returns the settings in a file, by key. Unknown keys and read errors are ignored."""
-    return {key: value for key, (_, value) in _from_file(path, []).items()}
-
-
-def _own_suite(environ: Mapping[str, str], values: Mapping[str, object]) -> dict[str, str]:
-    """Returns the addresses and key directory of this user's local cluster, or the defaults if it is not running.
-
-    Raises:
-        PermissionError: another user owns the run directory.
-    """
-    if values["security.group"]:
-        return shared_addresses()
-    run = Path(str(values["paths.run"]) or chosen_run_directory(environ, os.geteuid()))
-    claim(run)
-    claim(directory_of_sockets(run))
-    addresses = default_addresses(run, environ)
-    if started_by_up(environ):
-        return addresses
-    try:
-        state = Path(str(values["paths.state"]) or chosen_state_directory(environ, os.geteuid()))
-    except StateError:  # then no suite has a state directory
-        state = None
-    running = environment_of_running(run, state)
-    if running is None:
-        return addresses
-    try:
-        suite = load(None, running, {})
-    except SettingsError:  # its file was changed, and the daemons report that
-        return addresses
-    theirs = map(connectable, (suite.lighthouse.address, suite.lighthouse.events, suite.coordinator.address))
-    own = {key: address for key, address in zip(ADDRESSES, theirs, strict=True) if _is_own(address)}
-    keys = {"security.keys": suite.security.keys} if not any(values[key] for key in ADDRESSES) else {}
-    return addresses | own | keys
-
-
-def _is_own(address: str) -> bool:
-    """Whether only this host can reach an address, and no other user's process listens there."""
-    if len(each_address(address)) > 1:
-        return False  # Several heads listen for each other.
-    host, port = parse_endpoint(address, "")
-    return not port or (is_loopback(host) and not held_by_others(int(port)))
+    return {key: value for key, (_, value) in _read([path], {}, {}, []).items()}
 
 
 def _default(field: msgspec.structs.FieldInfo) -> object:
     return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
 
 
-def _from_caller(environ: Mapping[str, str], flags: Mapping[str, object], problems: list[str]) -> Found:
-    """The settings in the environment and in the flags; adds unknown flags to the problems."""
-    found: Found = {}
-    for name, key in VARIABLES.items():
-        if name in environ:
-            found[key] = (name, _convert(key, environ[name]))
+def _read(files: list[Path], environ: Mapping[str, str], flags: Mapping[str, object], problems: list[str]) -> Found:
+    """The settings in the files, the environment and the flags; adds the mistakes in their keys to the problems."""
+    sources = read_sources(files, environ, KEYS)
+    problems += [*sources.unreadable, *sources.mistakes]
+    found = sources.found
     for key, value in flags.items():
         if value is None:
             continue
         flag = "--" + key.replace(".", "-")
         if key in KEYS:
-            found[key] = (flag, _convert(key, value))
+            found[key] = (flag, value)
         else:
             problems.append(f"{flag}: {key}: no such setting; {suggest(key, KEYS)}")
-    return found
-
-
-def _from_file(path: Path, problems: list[str]) -> Found:
-    """The settings in a file; adds its mistakes to the problems."""
-    try:
-        document = read_toml(path)
-    except OSError as error:
-        problems.append(f"{path}: can't be read: {error.strerror}")
-        return {}
-    except ValueError as error:
-        problems.append(f"{path}: {error}")
-        return {}
-    found: Found = {}
-    for written, content in document.items():
-        section = _normalized_name(written)
-        if section not in SECTIONS:
-            problems.append(f"{path}: {written}: no such section; {suggest(section, SECTIONS)}")
-        elif not isinstance(content, dict):
-            problems.append(f"{path}: {section}: is a section: write it as [{section}]")
-        else:
-            known = [field.name for field in msgspec.structs.fields(SECTIONS[section])]
-            for name, value in content.items():
-                key = f"{section}.{_normalized_name(name)}"
-                if key not in KEYS:
-                    hint = suggest(_normalized_name(name), known)
-                    problems.append(f"{path}: {written}.{name}: no such key; {hint}")
-                elif key in found:
-                    problems.append(f"{path}: {key}: is given twice, with different capitalization")
-                else:
-                    found[key] = (str(path), _convert(key, value))
-    return found
-
-
-def _normalized_name(name: str) -> str:
-    """Normalizes a section or key name, for example ``Beat-Interval`` to ``beat_interval``."""
-    return name.strip().lower().replace("-", "_")
+    return {key: (source, _convert(key, value)) for key, (source, value) in found.items()}
 
 
 def _convert(key: str, value: object) -> object:
@@ -241,8 +131,8 @@ def _convert(key: str, value: object) -> object:
         return float(value)
     if kind == list[str] and isinstance(value, list):
         return _health_checks(value)
-    if key in ADDRESSES and isinstance(value, list) and value and all(isinstance(item, str) for item in value):
-        value = ",".join(value)
+    if key in ADDRESSES:
+        return address_setting(value)
     if (key in METRICS or key == "web.address") and type(value) is int:
         value = str(value)  # a port alone
     if not isinstance(value, str) or key in DIRECTORIES:
@@ -256,8 +146,6 @@ def _convert(key: str, value: object) -> object:
         return float(text) if SECONDS.fullmatch(text) else text
     if kind is int and text.isascii() and text.isdigit() and len(text) < 16:
         return int(text)
-    if key in ADDRESSES and not text.startswith("ipc://"):
-        return ",".join(part.strip() for part in text.split(","))
     if key in CHOICES:
         choice = "warning" if text.lower() == "warn" else text.lower()
         return choice if choice in CHOICES[key] else text

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamarkd.config.hostnames import normalized, problem_of, without_brackets
+from seamark._base.hostnames import normalized, problem_of, without_brackets
 from seamarkd.config.settings import METRICS, AgentSettings, CoordinatorSettings, LighthouseSettings, Settings
 
 LOOPBACK = "127.0.0.1"

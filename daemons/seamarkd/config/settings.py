@@ -45,8 +45,8 @@ class SuiteSettings(msgspec.Struct, frozen=True):
 class LighthouseSettings(msgspec.Struct, frozen=True):
     """The ``[lighthouse]`` section.
 
-    Empty addresses default to the user's own cluster (``default_suite.py``). With several heads, each address is a
-    comma-separated list.
+    Empty addresses default to the user's own cluster (``seamark.protocol.own_cluster``). With several heads, each
+    address is a comma-separated list.
     """
 
     address: str = ""

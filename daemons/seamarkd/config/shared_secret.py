@@ -14,10 +14,10 @@ from zmq.utils import z85
 
 from seamark._base import files
 from seamark._base.job_settings import INSECURE, SECRET, SECRET_FILE
+from seamark._base.text_files import EncodingError, read_text
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.keys import Key
 from seamarkd.config.settings import SettingsError
-from seamarkd.config.text_files import EncodingError, read_text
 
 SHORTEST, FEWEST_DIFFERENT = 32, 6
 """Minimum length of the secret, and minimum number of distinct characters in it.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamarkd.config.hostnames import is_loopback, with_brackets
+from seamark._base.hostnames import is_loopback, with_brackets
 from seamarkd.config.metrics_address import LOOPBACK, metrics_endpoint
 
 USUAL_PORT = "29720"

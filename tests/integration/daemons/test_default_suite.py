@@ -41,6 +41,22 @@ def test_a_script_without_an_address_finds_it(cluster: Suite, script: str, said:
     assert said in done.stdout, done.stderr
 
 
+@pytest.mark.parametrize("options", [(), ("--save",)], ids=["running", "saved"])
+def test_a_script_finds_the_ports_and_keys_of_its_cluster(
+    tmp_path_factory: pytest.TempPathFactory, options: tuple[str, ...]
+) -> None:
+    made = Suite(tmp_path_factory.mktemp("s"), agents=1, keys=True)
+    made.env["HOME"] = str(made.home)
+    bare = {name: value for name, value in made.env.items() if not name.startswith("SEAMARK_")}
+    try:
+        made.command("up", *options)
+        command = [sys.executable, "-c", LISTENS + JOINS]
+        done = subprocess.run(command, env=bare, capture_output=True, text=True, timeout=120, check=False)
+    finally:
+        made.end()
+    assert done.stdout.splitlines() == ["heard: True", "replicas: 1"], done.stderr
+
+
 def test_a_second_daemon_does_not_take_the_socket_of_the_first(cluster: Suite) -> None:
     for role in ("lighthouse", "coordinator"):
         code = f"from seamarkd.{role}.main import main; main()"

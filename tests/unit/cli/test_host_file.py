@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from seamark.protocol import setting_sources
+from seamark.protocol.setting_sources import host_file
 from seamarkd.cli.suite import installation
 from seamarkd.cli.suite.installation import save
 from seamarkd.cli.suite.written_files import remove, write
 from seamarkd.config import loading
-from seamarkd.config.host_file import as_toml, host_file
+from seamarkd.config.host_file import as_toml
 from seamarkd.config.loading import chosen_values, load
 
 HEAD = {
@@ -27,7 +29,7 @@ HEAD = {
 @pytest.fixture
 def environ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """A user's environment, on a host without settings for all users."""
-    monkeypatch.setattr(loading, "SYSTEM_FILE", tmp_path / "system.toml")
+    monkeypatch.setattr(setting_sources, "SYSTEM_FILE", tmp_path / "system.toml")
     return {"HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path / "run")}
 
 
@@ -56,7 +58,7 @@ def test_saved_settings_are_read_back_unchanged(values: dict[str, object]) -> No
 
 
 def test_the_file_of_the_host_names_the_head_and_the_system_file_adds_other_settings(environ: dict[str, str]) -> None:
-    loading.SYSTEM_FILE.write_text('[agent]\nslots = 3\n[coordinator]\naddress = "tcp://127.0.0.1:1"\n')
+    setting_sources.SYSTEM_FILE.write_text('[agent]\nslots = 3\n[coordinator]\naddress = "tcp://127.0.0.1:1"\n')
     assert save(path_of(environ), HEAD) == f"settings: {path_of(environ)}"
     found = load(None, environ, {})
     assert (found.coordinator.address, found.suite.roles, found.agent.slots) == ("tcp://head:29712", ["agent"], 3)
@@ -67,7 +69,7 @@ def test_the_file_of_the_host_names_the_head_and_the_system_file_adds_other_sett
 
 
 def test_only_settings_that_the_user_has_chosen_are_saved(environ: dict[str, str]) -> None:
-    loading.SYSTEM_FILE.write_text('[agent]\nnode = "of-all"\n')
+    setting_sources.SYSTEM_FILE.write_text('[agent]\nnode = "of-all"\n')
     named = Path(environ["HOME"], "named.toml")
     named.write_text('[log]\nlevel = "debug"\n')
     flags = {"suite.agents": 2, "suite.roles": None}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamarkd.config import loading
+from seamark.protocol import setting_sources
 from seamarkd.config.loading import load
 from seamarkd.config.metrics_address import metrics_endpoint_of
 from seamarkd.config.settings import SettingsError
@@ -12,7 +12,7 @@ from seamarkd.config.settings import SettingsError
 
 @pytest.fixture(autouse=True)
 def _no_system_file(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    monkeypatch.setattr(loading, "SYSTEM_FILE", tmp_path_factory.mktemp("none") / "none.toml")
+    monkeypatch.setattr(setting_sources, "SYSTEM_FILE", tmp_path_factory.mktemp("none") / "none.toml")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from seamarkd.config import loading
+from seamark.protocol import setting_sources
 from seamarkd.config.loading import load
 from seamarkd.config.settings import ADDRESSES, Settings, SettingsError
 from support.checkout import ROOT
@@ -19,7 +19,7 @@ CONF = ROOT / "conf/seamark.toml"
 
 @pytest.fixture(autouse=True)
 def _no_system_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(loading, "SYSTEM_FILE", tmp_path / "none.toml")
+    monkeypatch.setattr(setting_sources, "SYSTEM_FILE", tmp_path / "none.toml")
 
 
 def problems(config: Path | None = None, environ: dict[str, str] | None = None, **flags: object) -> list[str]:
@@ -83,7 +83,7 @@ def test_the_config_file_comes_from_the_option_then_the_environment_then_the_sys
         files[name] = tmp_path / f"{name}.toml"
         files[name].write_text(f'agent.node = "{name}"')
     environ = {"SEAMARK_CONFIG": str(files["environment"])}
-    monkeypatch.setattr(loading, "SYSTEM_FILE", files["system"])
+    monkeypatch.setattr(setting_sources, "SYSTEM_FILE", files["system"])
     assert load(files["option"], environ, {}).node == "option"
     assert load(None, environ, {}).node == "environment"
     assert load(None, {"SEAMARK_CONFIG": ""}, {}).node == "system"
@@ -347,6 +347,6 @@ def test_a_file_without_addresses_loads_while_a_suite_with_two_heads_runs(
         "SEAMARK_COORDINATOR_DATABASE": "postgresql://db/seamark",
         "SEAMARK_SECURITY_INSECURE": "true",
     }
-    monkeypatch.setattr(loading, "environment_of_running", lambda run, state: heads)
+    monkeypatch.setattr("seamark.protocol.own_cluster.environment_of_running", lambda run, state: heads)
     file = written(tmp_path, "[agent]\nslots = 2\n")
     assert load(file, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).coordinator.address.startswith("ipc://")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.config.text_files import HASH_COMMENTS, TOML_COMMENTS, EncodingError, decode, read_text
-from seamarkd.config.toml_files import read_toml
+from seamark._base.text_files import HASH_COMMENTS, TOML_COMMENTS, EncodingError, decode, read_text
+from seamark._base.toml_files import read_toml
 from support.checkout import ROOT
 
 TEXT = "# café, 一号机房\ngpu-01 slots=2\n\ngpu-02\n"
@@ -114,7 +114,7 @@ def test_invalid_toml_is_refused_with_its_line_and_the_cure(tmp_path: Path, text
 
 
 def test_the_module_imports_only_the_standard_library() -> None:
-    source = ROOT / "daemons"
-    code = f"import sys; sys.path.append({str(source)!r}); import seamarkd.config.text_files; print(*sys.modules)"
+    source = ROOT / "client"
+    code = f"import sys; sys.path.append({str(source)!r}); import seamark._base.text_files; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-I", "-S", "-c", code], text=True).split()
-    assert {name.partition(".")[0] for name in modules} - sys.stdlib_module_names == {"__main__", "seamarkd"}
+    assert {name.partition(".")[0] for name in modules} - sys.stdlib_module_names == {"__main__", "seamark"}

@@ -12,12 +12,13 @@ from rich.console import Console
 from rich.text import Text
 
 from seamark._base.unknown_variables import unknown_variables
+from seamark.protocol.setting_sources import config_files
 from seamarkd.cli.checks import host, network
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import suite_access
 from seamarkd.cli.options import UserPath, config_option
-from seamarkd.config.loading import VARIABLES, config_files, load
+from seamarkd.config.loading import VARIABLES, load
 from seamarkd.config.settings import SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.config.slots import find_gpus

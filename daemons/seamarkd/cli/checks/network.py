@@ -10,6 +10,7 @@ import socket
 import time
 from pathlib import Path
 
+from seamark._base.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamark.protocol.interfaces import each_address
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
@@ -17,7 +18,6 @@ from seamarkd.cli.checks.config_mismatch import key_mismatch
 from seamarkd.cluster.hostfile import HostfileError, parse
 from seamarkd.common.counts import counted
 from seamarkd.config.addresses import connectable, on_loopback
-from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.config.validation import WILDCARDS

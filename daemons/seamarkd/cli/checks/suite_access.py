@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, TypeAlias
 
+from seamark._base.hostnames import is_loopback
 from seamark.protocol.interfaces import each_address, host_of
-from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings
 
 Reach: TypeAlias = Literal["user", "group", "keys", "host", "network"]

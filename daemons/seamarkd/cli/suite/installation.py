@@ -13,9 +13,10 @@ from pathlib import Path
 
 import click
 
+from seamark.protocol.setting_sources import host_file
 from seamarkd.cli.suite.systemd import BootService
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
-from seamarkd.config.host_file import as_toml, host_file
+from seamarkd.config.host_file import as_toml
 from seamarkd.config.loading import file_values
 from seamarkd.config.settings import KEYS
 from seamarkd.exit_codes import CONFIGURATION

@@ -18,6 +18,8 @@ from seamark._base.system_calls import why_unsupported
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.interfaces import PEER, bracketed, each_address
 from seamark.protocol.messages import CoordinatorStatus, NodeStatus
+from seamark.protocol.own_cluster import SOCKETS_VARIABLE
+from seamark.protocol.setting_sources import named_file
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import ADVICE, suite_access
@@ -41,8 +43,7 @@ from seamarkd.cli.suite.supervisor import (
     supervisor_of,
 )
 from seamarkd.config.addresses import addresses_of, check_database, connectable, own_part
-from seamarkd.config.default_suite import SOCKETS_VARIABLE
-from seamarkd.config.loading import chosen_values, load, named_file
+from seamarkd.config.loading import chosen_values, load
 from seamarkd.config.settings import ROLES, USUAL_ROLES, Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint

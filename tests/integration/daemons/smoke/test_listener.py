@@ -468,7 +468,7 @@ def test_a_forked_child_is_refused_and_a_process_may_end_without_a_close(place: 
     [
         ((None, "tcp://127.0.0.1:1"), "SEAMARK_LIGHTHOUSE_ADDRESS"),
         (("tcp://127.0.0.1:1", None), "SEAMARK_LIGHTHOUSE_EVENTS"),
-        (("tcp://*:1", "tcp://127.0.0.1:1"), "can't connect to"),
+        (("tcp://a b:1", "tcp://127.0.0.1:1"), "can't connect to"),
         (("http://x", "tcp://127.0.0.1:1"), "begins with"),
     ],
 )

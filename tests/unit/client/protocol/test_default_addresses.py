@@ -8,15 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.default_addresses import own_lighthouse
-from seamarkd.config.default_suite import (
+from seamark.protocol import setting_sources
+from seamark.protocol.own_cluster import (
     TCP_OF_0_1_0,
+    connectable,
     default_addresses,
+    find_lighthouse,
     held_by_others,
     is_of_suite,
-    lasting_name,
-    never_had_suite,
 )
+from seamarkd.config.default_suite import lasting_name, never_had_suite
 from seamarkd.config.loading import load
 
 OF_0_1_0 = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": "/run/seamark", "SEAMARK_STATE": "/var/lib/seamark"}
@@ -95,15 +96,15 @@ def test_a_client_without_an_address_finds_the_lighthouse_of_its_user(
 ) -> None:
     monkeypatch.setattr("seamark.protocol.default_addresses.SHARED", tmp_path / "shared")
     environ = {"XDG_RUNTIME_DIR": str(tmp_path)}
-    assert own_lighthouse(environ) == ("", "")
+    assert find_lighthouse(environ=environ)[:2] == ("", "")
     place = tmp_path / "seamark/suite"
     place.mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(place / "lighthouse"))
         listener.listen()
-        assert own_lighthouse(environ) == (f"ipc://{place}/lighthouse", f"ipc://{place}/events")
+        assert find_lighthouse(environ=environ)[:2] == (f"ipc://{place}/lighthouse", f"ipc://{place}/events")
         suite = load(None, environ, {}).lighthouse
-        assert own_lighthouse(environ) == (suite.address, suite.events), "as the daemons have it"
+        assert find_lighthouse(environ=environ)[:2] == (suite.address, suite.events), "as the daemons have it"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make a directory of another user's")
@@ -111,4 +112,43 @@ def test_a_client_does_not_speak_to_the_lighthouse_of_another_user(tmp_path: Pat
     (tmp_path / "seamark").mkdir()
     os.chown(tmp_path / "seamark", 61_001, 61_001)
     with pytest.raises(PermissionError, match="belongs to user 61001"):
-        own_lighthouse({"XDG_RUNTIME_DIR": str(tmp_path)})
+        find_lighthouse(environ={"XDG_RUNTIME_DIR": str(tmp_path)})
+
+
+HEADS = '[Lighthouse]\naddress = ["tcp://a:1", "tcp://b:1"]\nevents = "tcp://a:2, tcp://b:2"\n'
+HEADS += '[coordinator]\naddress = "tcp://a:3,tcp://b:3"\n[security]\nkeys = "/keys"\n'
+WILDCARD = '[lighthouse]\naddress = "tcp://*:7"\nevents = "tcp://*:8"\n[security]\ninsecure = true\n'
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("text", [HEADS, WILDCARD])
+@pytest.mark.parametrize("source", ["named", "host", "system"])
+def test_a_client_finds_the_lighthouse_and_keys_that_the_commands_find(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, text: str, encoding: str
+) -> None:
+    environ = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": str(tmp_path)}
+    files = {"named": tmp_path / "named", "host": setting_sources.host_file(environ), "system": tmp_path / "system"}
+    monkeypatch.setattr(setting_sources, "SYSTEM_FILE", files["system"])
+    if source == "named":
+        environ["SEAMARK_CONFIG"] = str(files["named"])
+    path = files[source]
+    assert path is not None
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding)
+    settings = load(None, environ, {})
+    address = connectable(settings.lighthouse.address)
+    assert address.startswith("tcp://")
+    assert find_lighthouse(environ=environ) == (
+        address,
+        connectable(settings.lighthouse.events),
+        settings.security.keys,
+    )
+    assert find_lighthouse("tcp://job:5", environ=environ) == ("tcp://job:5", "", ""), "not with the cluster's keys"
+
+
+def test_a_client_needs_a_readable_file_but_ignores_settings_that_it_does_not_know(tmp_path: Path) -> None:
+    environ = {"XDG_RUNTIME_DIR": str(tmp_path), "SEAMARK_CONFIG": str(tmp_path / "named")}
+    with pytest.raises(ValueError, match="named: can't be read"):
+        find_lighthouse(environ=environ)
+    (tmp_path / "named").write_text(HEADS + "[later]\nsetting = 1\n")
+    assert find_lighthouse(environ=environ).address == "tcp://a:1,tcp://b:1"

@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from seamarkd.config.text_files import TOML_COMMENTS, read_text
+from seamark._base.text_files import TOML_COMMENTS, read_text
 
 LINE = re.compile(r"at line (\d+)")
 HINTS = (
