@@ -13,7 +13,7 @@ import hmac
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 
-from seamarkd.config.hostnames import is_loopback
+from seamark._base.hostnames import is_loopback
 
 FORWARDED = ("forwarded", "x-forwarded-for", "x-real-ip", "via")
 """Headers that mark a proxied request, whose source address does not identify the visitor."""

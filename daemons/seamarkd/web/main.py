@@ -11,7 +11,7 @@ from typing import Any
 import click
 import zmq
 
-from seamarkd.config.hostnames import is_loopback
+from seamark._base.hostnames import is_loopback
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError

@@ -24,12 +24,12 @@ from msgspec import Struct
 
 from seamark._base import marks
 from seamark._worker.activity.progress import MEMFD_NAME, Identity, ProgressPage
+from seamark.protocol.own_cluster import has_directory
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import processes
 from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import longest_stop
-from seamarkd.config.directories import has_directory
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from typing import TypeVar
 
 import msgspec
 
+from seamark._base.text_files import read_text
+from seamark._base.toml_files import read_toml
 from seamark.protocol.messages import FailurePattern
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.settings import SettingsError
-from seamarkd.config.text_files import read_text
-from seamarkd.config.toml_files import read_toml
 
 T = TypeVar("T")
 
