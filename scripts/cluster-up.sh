@@ -32,7 +32,8 @@
 # options. At boot, the systemd unit seamark.service starts the daemons. cluster-down.sh removes both.
 #
 # Daemons that run already are not changed, unless HOSTFILE has another head: then they start again for that one, and
-# the workers live on. If a host fails, the script stops the daemons that it started, and removes their settings.
+# the workers live on. For other changes, each host prints the commands that apply them. If a host fails, the script
+# stops the daemons that it started, and removes their settings.
 set -euo pipefail
 
 usage="usage: cluster-up.sh [--dry-run] [--no-boot] [--keys DIR | --insecure] [--heads N --database URL] HOSTFILE"

@@ -99,6 +99,11 @@ def chosen_values(config: Path | None, environ: Mapping[str, str], flags: Mappin
     return {key: found[key][1] for key in KEYS if key in found}
 
 
+def configured_keys(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> set[str]:
+    """Returns the keys of the settings that any flag, environment variable or file defines."""
+    return set(_read(config_files(config, environ), environ, flags, []))
+
+
 def file_values(path: Path) -> dict[str, object]:
     """Returns the settings in a file, by key. Unknown keys and read errors are ignored."""
     return {key: value for key, (_, value) in _read([path], {}, {}, []).items()}

@@ -131,6 +131,11 @@ class Settings(msgspec.Struct, frozen=True):
     log: LogSettings = LogSettings()
     security: SecuritySettings = SecuritySettings()
 
+    def value(self, key: str) -> object:
+        """The value of the setting ``section.name``."""
+        section, _, name = key.partition(".")
+        return getattr(getattr(self, section), name)
+
     @property
     def run_directory(self) -> Path:
         """The directory for sockets and pid files, created if missing. See ``for_sockets`` for errors."""

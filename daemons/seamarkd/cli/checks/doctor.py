@@ -18,8 +18,9 @@ from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import suite_access
 from seamarkd.cli.options import UserPath, config_option
-from seamarkd.config.loading import VARIABLES, load
-from seamarkd.config.settings import SettingsError
+from seamarkd.config.loading import VARIABLES, configured_keys, load
+from seamarkd.config.running import START_AGAIN, kept_settings
+from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.config.slots import find_gpus
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
@@ -67,6 +68,7 @@ def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
             Check("warning", problem, "correct the name, or unset it")
             for problem in unknown_variables(os.environ, VARIABLES)
         ),
+        *_running_daemons(settings, config),
         *(check for path in hostfiles for check in network.hostfile(path)),
         *network.addresses(settings),
         *database(settings),
@@ -86,6 +88,11 @@ def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
     for check in checks:
         show(console, check)
     return FAILED if any(check.level == "problem" for check in checks) else SUCCEEDED
+
+
+def _running_daemons(settings: Settings, config: Path | None) -> list[Check]:
+    kept = kept_settings(settings, configured_keys(config, os.environ, {}))
+    return [Check("warning", kept, START_AGAIN)] if kept else []
 
 
 def show(console: Console, check: Check) -> None:

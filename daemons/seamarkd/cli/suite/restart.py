@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,9 @@ from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.programs import POLL, failure_of, locked_run_directory, running_settings, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor, supervisor_of
 from seamarkd.config.addresses import addresses_of
-from seamarkd.config.settings import ROLES
+from seamarkd.config.loading import configured_keys, load
+from seamarkd.config.running import START_AGAIN, kept_settings
+from seamarkd.config.settings import ROLES, SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
@@ -49,6 +52,9 @@ def restart(role: str, config: Path | None) -> int:
                 click.echo(f"{program.name:<12} pid {program.pid} -> {new.pid}")
         except NotRunningError:
             raise CommandError("no daemon is running: seamark up starts the daemons") from None
+    with suppress(SettingsError):  # the cluster was started with --insecure
+        if kept := kept_settings(load(config, os.environ, {}), configured_keys(config, os.environ, {})):
+            click.echo(f"seamark: {kept}: {START_AGAIN}", err=True)
     return 0
 
 

@@ -43,7 +43,8 @@ from seamarkd.cli.suite.supervisor import (
     supervisor_of,
 )
 from seamarkd.config.addresses import addresses_of, check_database, connectable, own_part
-from seamarkd.config.loading import chosen_values, load
+from seamarkd.config.loading import chosen_values, configured_keys, load
+from seamarkd.config.running import START_AGAIN, kept_settings, needed_restarts, settings_at_restart, without_saved
 from seamarkd.config.settings import ROLES, USUAL_ROLES, Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint
@@ -132,6 +133,41 @@ def up(
         "suite.peer": os.environ.get(PEER) or None,
     }
     settings = load(config, os.environ, given)
+    roles, agents = _checked_programs(settings)
+    who = suite_access(settings, "you")
+    if who.reach == "host":
+        click.echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
+    running = _running(settings) if save or boot else None
+    if running and running.coordinator.address != settings.coordinator.address:
+        raise CommandError(
+            f"this host runs daemons for {running.coordinator.address}: end them with seamark down first"
+        )
+    began = time.monotonic()
+    before = settings_at_restart(settings, as_saved=bool(save or boot))
+    keys = configured_keys(config, os.environ, given)
+    with installed(chosen_values(config, os.environ, given) if save or boot else None, boot) as service:
+        if save or boot:
+            # The new file may lack settings of the old one.
+            settings = load(config, os.environ, given)
+            roles, agents = _checked_programs(settings)
+        environment = _environment(settings, roles, agents, insecure, config)
+        if save or boot:
+            environment = without_saved(environment)
+        by_systemd = service is not None and service.start() and running is None
+        started = _start(settings, roles, agents, environment, by_systemd)
+    _say_what_is_not_applied(settings, keys, before)
+    if "coordinator" in roles and len(each_address(settings.coordinator.address)) > 1:
+        _wait_for_head(settings, roles, began)
+    if "agent" in roles:
+        _check_keys_are_accepted(settings, agents)
+        _wait_for_agents(
+            settings, agents, has_head="coordinator" in roles, check=lambda: _undo_if_refused(settings, started)
+        )
+    return 0
+
+
+def _checked_programs(settings: Settings) -> tuple[tuple[str, ...], int]:
+    """Returns the roles and the number of agents to start. Raises an error if this host can't start them."""
     roles = tuple(role for role in ROLES if role in (settings.suite.roles or USUAL_ROLES))
     agents = settings.suite.agents
     if settings.guest:
@@ -142,26 +178,18 @@ def up(
     if "agent" in roles and (why := why_unsupported()):
         raise StateError(why)
     _check_keys(settings, roles, agents)
-    who = suite_access(settings, "you")
-    if who.reach == "host":
-        click.echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
-    running = _running(settings) if save or boot else None
-    if running and running.coordinator.address != settings.coordinator.address:
-        raise CommandError(
-            f"this host runs daemons for {running.coordinator.address}: end them with seamark down first"
-        )
-    began = time.monotonic()
-    with installed(chosen_values(config, os.environ, given) if save or boot else None, boot) as service:
-        by_systemd = service is not None and service.start() and running is None
-        started = _start(settings, roles, agents, _environment(settings, roles, agents, insecure, config), by_systemd)
-    if "coordinator" in roles and len(each_address(settings.coordinator.address)) > 1:
-        _wait_for_head(settings, roles, began)
-    if "agent" in roles:
-        _check_keys_are_accepted(settings, agents)
-        _wait_for_agents(
-            settings, agents, has_head="coordinator" in roles, check=lambda: _undo_if_refused(settings, started)
-        )
-    return 0
+    return roles, agents
+
+
+def _say_what_is_not_applied(settings: Settings, keys: set[str], before: Settings | None) -> None:
+    """Names the settings that daemons which ran already don't have. ``before`` are theirs before this command."""
+    after = settings_at_restart(settings)
+    if before is None or after is None:
+        return
+    if kept := kept_settings(settings, keys):
+        click.echo(f"seamark: {kept}: {START_AGAIN}", err=True)
+    elif restarts := needed_restarts(before, after):
+        click.echo(f"seamark: {restarts}", err=True)
 
 
 def _running(settings: Settings) -> Settings | None:
