@@ -36,6 +36,7 @@ class LaunchedRank(NamedTuple):
 
     ``hosted``: the lighthouse runs on rank 0's host. ``host``: this host's address for the lighthouse's host.
     ``interface``: the network interface towards rank 0's host; empty for a job on loopback.
+    ``confined``: ``master_addr`` is a loopback address, in place of the launcher's network address for this host.
     """
 
     job: str
@@ -51,6 +52,7 @@ class LaunchedRank(NamedTuple):
     hosted: bool
     host: str
     interface: str = ""
+    confined: bool = False
 
     @property
     def serves(self) -> bool:
@@ -71,9 +73,11 @@ class LaunchedRank(NamedTuple):
         rank = _number(environ, "RANK", "SLURM_PROCID")
         world_size = _number(environ, "WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
         local_rank = _number(environ, "LOCAL_RANK", "SLURM_LOCALID", default=0)
-        local_world_size = _number(environ, "LOCAL_WORLD_SIZE", default=0)
-        if not local_world_size:
-            local_world_size = max(local_rank + 1, _tasks_here(environ))
+        ranks_here = _number(environ, "LOCAL_WORLD_SIZE", default=0)
+        local_world_size = ranks_here
+        if not ranks_here:
+            ranks_here = _tasks_here(environ)
+            local_world_size = max(local_rank + 1, ranks_here)
         generation = _number(environ, "TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT", default=0)
         port = _number(environ, "MASTER_PORT")
         if not (0 <= rank < world_size and 0 <= local_rank < local_world_size):
@@ -85,6 +89,11 @@ class LaunchedRank(NamedTuple):
             raise MonitorError(f"MASTER_PORT={port}: choose one from 1 to {65_535 - EVENTS_OFFSET}")
         allowed = insecure or bool(environ.get(names.SECURITY_KEYS))
         master = _numeric(environ.get("MASTER_ADDR", ""), allowed)
+        # Without keys, a job of one host stays on the loopback interface, whatever the host's name resolves to.
+        is_one_host = world_size in (1, ranks_here)
+        confined = not allowed and is_one_host and not is_loopback(master) and source_towards(master) == master
+        if confined:
+            master = "127.0.0.1"
         lighthouse, events = environ.get(names.LIGHTHOUSE_ADDRESS, ""), environ.get(names.LIGHTHOUSE_EVENTS, "")
         if bool(lighthouse) != bool(events):
             raise MonitorError(f"set both {names.LIGHTHOUSE_ADDRESS} and {names.LIGHTHOUSE_EVENTS}, or neither")
@@ -116,6 +125,7 @@ class LaunchedRank(NamedTuple):
             hosted=not lighthouse,
             host=_own_address(head),
             interface="" if not master or is_loopback(master) else interface_towards(master) or "",
+            confined=confined,
         )
 
     @property
@@ -125,6 +135,8 @@ class LaunchedRank(NamedTuple):
 
     def export(self) -> None:
         """Sets any of torchrun's environment variables and torch's network settings that are missing."""
+        if self.confined:
+            os.environ["MASTER_ADDR"] = self.master_addr
         if self.interface:
             os.environ |= torch_sockets(self.interface, os.environ)
         for name, value in (

@@ -192,6 +192,30 @@ def test_missing_or_contradictory_launcher_variables_are_refused(change: dict[st
         LaunchedRank.read(environ)
 
 
+@pytest.mark.parametrize(
+    ("environ", "master"),
+    [
+        (TORCHRUN | {"LOCAL_WORLD_SIZE": "8"}, "127.0.0.1"),
+        (SRUN | {"SLURM_TASKS_PER_NODE": "8"}, "127.0.0.1"),
+        ({"RANK": "0", "WORLD_SIZE": "1", "MASTER_PORT": "29500"}, "127.0.0.1"),
+        (TORCHRUN | {"LOCAL_WORLD_SIZE": "8", "SEAMARK_SECURITY_KEYS": "/keys"}, "10.9.0.1"),
+        (TORCHRUN, None),
+        ({"RANK": "1", "LOCAL_RANK": "1", "WORLD_SIZE": "2", "MASTER_PORT": "29500"}, None),
+    ],
+)
+def test_only_a_job_of_one_host_needs_no_keys_on_a_host_with_a_network_address(
+    environ: dict[str, str], master: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("seamark.monitor.launch.source_towards", lambda address: address)
+    environ = environ | {"MASTER_ADDR": "10.9.0.1"}
+    if master is None:
+        with pytest.raises(MonitorError, match="would be unencrypted"):
+            LaunchedRank.read(environ)
+        return
+    place = LaunchedRank.read(environ)
+    assert (place.master_addr, place.host, place.lighthouse) == (master, master, f"tcp://{master}:29503")
+
+
 def test_an_external_lighthouse_requires_a_job_name() -> None:
     environ = TORCHRUN | {
         "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:1",
