@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,11 +17,21 @@ from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
 from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, is_sha256, parse
 
+ZIP_START, ZIP_END = b"PK\x03\x04", b"PK\x05\x06"
+ZIP_NAME_AT, ZIP_END_BYTES = 30, 22
+"""The offset of the first entry's name in a zip archive, and the length of the archive's last record."""
+FIRST_ENTRY = b"archive/data.pkl"
+"""The first entry of Seamark's checkpoints. If ``torch.save`` gets a path, it names the entry after the file."""
+
 _log = logging.getLogger("seamark.checkpoints")
 
 
 class DamagedError(CheckpointError):
     """A checkpoint's content changed although no program wrote to it, which indicates disk corruption."""
+
+
+class CutError(CheckpointError):
+    """A checkpoint has its beginning but not its end, as after an interrupted copy."""
 
 
 class OverwrittenError(CheckpointError):
@@ -165,9 +176,31 @@ def examine(
     )
     if unchanged:
         raise DamagedError(f"{what}. Use an earlier one and check the disk.")
+    if is_cut(path, marker):
+        raise CutError(
+            f"{what}. Its end is missing, as after an interrupted copy: copy it again or use an earlier one."
+        )
     raise OverwrittenError(
         f"{what}. Another program has written it since, so it stays: move it before this step is saved again."
     )
+
+
+def is_cut(path: Path, marker: Marker) -> bool:
+    """Whether a file begins like the checkpoint of this marker, and lacks the end without which nothing can load it.
+
+    A copy that reserves the space first leaves the full size. Another program's complete file is never cut.
+    """
+    try:
+        status = os.lstat(path)
+        if marker.adopted or not stat.S_ISREG(status.st_mode) or status.st_size > marker.size:
+            return False
+        with open(path, "rb") as file:
+            head = file.read(ZIP_NAME_AT + len(FIRST_ENTRY))
+            file.seek(max(0, status.st_size - ZIP_END_BYTES))
+            has_end = file.read().startswith(ZIP_END)
+    except OSError:
+        return False
+    return ZIP_START.startswith(head[: len(ZIP_START)]) and FIRST_ENTRY.startswith(head[ZIP_NAME_AT:]) and not has_end
 
 
 def find_marker(path: Path) -> tuple[Marker, os.stat_result] | None:

@@ -38,9 +38,9 @@ from seamark.checkpointing.files import (
 )
 from seamark.checkpointing.marks import CheckpointError, Marker
 from seamark.checkpointing.places import place_for_saving
-from seamark.checkpointing.reading import find_marker
+from seamark.checkpointing.reading import find_marker, is_cut
 from seamark.checkpointing.streams import Streaming
-from seamark.checkpointing.tidying import remove_lone_marker
+from seamark.checkpointing.tidying import remove_lone_marker, set_cut_aside
 
 if TYPE_CHECKING:
     from seamark._worker.activity.progress import ProgressPage
@@ -382,6 +382,8 @@ def _remove_spare_files(path: Path, content: HashedFile) -> Occupant:
         elif found and found[0].unchanged(os.lstat(path), found[1]):
             os.unlink(path)
             fsync(path.parent)  # beside the new marker it would look like another program's
+        elif found and is_cut(path, found[0]):
+            set_cut_aside(path)
         else:
             raise _in_the_way(path)
     if found:

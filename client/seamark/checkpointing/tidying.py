@@ -6,6 +6,7 @@ Seamark's.
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from pathlib import Path
@@ -15,7 +16,7 @@ from seamark.checkpointing.digests import OutOfTimeError, identity, said_before,
 from seamark.checkpointing.files import claimed, fsync, marker_of, move, names_in, path_of, steps
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.places import places
-from seamark.checkpointing.reading import DamagedError, OverwrittenError, examine, find_marker
+from seamark.checkpointing.reading import CutError, DamagedError, OverwrittenError, examine, find_marker
 
 QUARANTINED_KEPT = 2
 
@@ -62,9 +63,10 @@ def prepare(directory: str | os.PathLike[str], *, seconds: float | None = None) 
     """Prepare a checkpoint directory for resuming: run `clean`, and quarantine the newest checkpoints if corrupt.
 
     The newest checkpoint is read completely, unless a process of this host has read or written it already. If its
-    content has changed, it is renamed to ``.pt.quarantined``, and the next older one is checked. A checkpoint that
-    another program has written since is left alone. With ``--checkpoint-dir`` an agent does this before it starts a
-    worker. One process of a host reads, and the others wait for it.
+    content has changed, it is renamed to ``.pt.quarantined``, and the next older one is checked. One that an
+    interrupted copy has cut short becomes ``.pt.cut``. Any other file that another program has written is left alone.
+    With ``--checkpoint-dir`` an agent does this before it starts a worker. One process of a host reads, and the others
+    wait for it.
 
     Args:
         directory: the checkpoint directory of one writer. It need not exist.
@@ -101,6 +103,21 @@ def remove_lone_marker(path: Path) -> bool:
     return True
 
 
+def set_cut_aside(path: Path) -> Path:
+    """Renames a checkpoint without its end, and its marker, and returns the new path.
+
+    Seamark never removes these files: another program has written the checkpoint last, and may still complete it.
+    """
+    names = (path.with_suffix(".pt.cut" if number == 1 else f".pt.cut-{number}") for number in itertools.count(1))
+    aside = next(name for name in names if not os.path.lexists(name) and not os.path.lexists(marker_of(name)))
+    move(path, aside)
+    fsync(path.parent)
+    move(marker_of(path), marker_of(aside))
+    fsync(path.parent)
+    tell_user(f"{path} has lost its end, as in an interrupted copy, so its step is lost. It is now {aside.name}")
+    return aside
+
+
 def _is_marked(path: Path) -> bool:
     try:
         return find_marker(path) is not None
@@ -126,9 +143,12 @@ def _set_damaged_aside(folder: Path, deadline: float | None, report: list[str]) 
             break
         except FileNotFoundError:
             continue
-        except DamagedError as error:
+        except (DamagedError, CutError) as error:
             with claimed(path) as file, claimed(marker_of(path)) as marker:
-                if file == marker == "locked" and identity(os.lstat(path)) == identity(found):
+                is_same = file == marker == "locked" and identity(os.lstat(path)) == identity(found)
+                if is_same and isinstance(error, CutError):
+                    report.append(f"Renamed {path.name} to {set_cut_aside(path).name}: {error}")
+                elif is_same:
                     report.append(_set_aside(path, str(error)))
                     tell_user(f"{path} is damaged, so its step is lost: check the disk")
         except CheckpointError as error:

@@ -177,9 +177,20 @@ def plain_save_over_an_own_one(path: Path) -> None:
     torch.save(payload_of(6), path)
 
 
-def own_one_that_was_cut_by_a_program(path: Path) -> None:
+def smaller_save_over_an_own_one(path: Path) -> None:
     saved(path.parent, 5)
+    with path.open("wb") as file:
+        torch.save({"step": 5}, file)
+
+
+def unfinished_plain_save_over_an_own_one(path: Path) -> None:
+    plain_save_over_an_own_one(path)
     os.truncate(path, 100)
+
+
+def note_over_an_own_one(path: Path) -> None:
+    saved(path.parent, 5)
+    path.write_text("moved")
 
 
 @pytest.mark.parametrize(
@@ -187,7 +198,9 @@ def own_one_that_was_cut_by_a_program(path: Path) -> None:
     [
         (plain_save, "step_00000005.pt"),
         (plain_save_over_an_own_one, "step_00000005.pt"),
-        (own_one_that_was_cut_by_a_program, "step_00000005.pt"),
+        (smaller_save_over_an_own_one, "step_00000005.pt"),
+        (unfinished_plain_save_over_an_own_one, "step_00000005.pt"),
+        (note_over_an_own_one, "step_00000005.pt"),
         (Path.mkdir, "step_00000005.pt"),
         (dangling_link, "step_00000005.pt"),
         (empty_flag, "step_00000005.done"),
@@ -295,6 +308,30 @@ def test_old_checkpoints_are_removed_without_being_read_and_others_are_read_once
     assert not copied.exists()
     assert not kept.exists()
     assert over.read_bytes() == theirs
+
+
+@pytest.mark.parametrize("prepares", [True, False], ids=["by prepare", "by save"])
+@pytest.mark.parametrize(("kept", "reserved"), [(0, False), (3, False), (2_000, False), (-1, False), (2_000, True)])
+def test_an_interrupted_copy_is_moved_aside_and_never_removed(
+    tmp_path: Path, prepares: bool, kept: int, reserved: bool
+) -> None:
+    saved(tmp_path, 1)
+    copies = {}
+    for suffix in ("cut", "cut-2", "cut-3"):
+        (path,) = saved(tmp_path, 2)
+        whole = path.read_bytes()
+        name = f"{path.name}.{suffix}"
+        copies[name] = whole[:kept].ljust(len(whole) if reserved else 0, b"\0")
+        path.write_bytes(copies[name])
+        os.utime(path, (1, 1))
+        found = checkpoints.latest(tmp_path)
+        assert found is not None
+        assert found.step == 1
+        if prepares:
+            assert checkpoints.prepare(tmp_path)[0].startswith(f"Renamed {path.name} to {name}: ")
+    saved(tmp_path, 2, 3, 4, keep=1)
+    checkpoints.prepare(tmp_path)
+    assert {path.name: path.read_bytes() for path in tmp_path.glob("*.pt.*")} == copies
 
 
 # --- the first release, whose markers lack the time
