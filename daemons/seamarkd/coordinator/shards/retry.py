@@ -15,7 +15,7 @@ any of the last three rows   ``no_progress_cycles``                             
 ===========================  =============================  ===================  ==========================  ===========
 
 A batch may also be the cause of a failure of another kind (``Verdict.suspicion``). It is quarantined after failures in
-two processes.
+two processes. If it may have run out of memory, its quarantine resets the budgets as a checkpoint does.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Decision(Struct, frozen=True):
 def decide(failure: Failure, budgets: Budgets, config: RuntimeConfig, rng: random.Random, now: float) -> Decision:
     """Decides what happens to the shard after this failure. ``budgets`` are the shard's before it."""
     if failure.progressed:
-        budgets = Budgets(tried=budgets.tried, batch_size_scale=budgets.batch_size_scale)
+        budgets = _refilled(budgets)
     if failure.verdict.kind == "poison_input":
         return _poisoned(failure, budgets, config, now)
     if failure.verdict.suspicion != "none" and failure.batch is not None and failure.process:
@@ -185,7 +185,14 @@ def _quarantine(failure: Failure, budgets: Budgets, config: RuntimeConfig) -> De
     reason = f"{_name(failure)} failed in {len(known.processes)} processes, and is quarantined"
     tried = tuple(replace(batch, quarantined=True) if batch is known else batch for batch in budgets.tried)
     action = Quarantine(failure.batch, _because(reason, failure), failure.samples)
+    if failure.verdict.suspicion == "after retries":
+        # The retries were spent on this batch. In data that is sorted by size, the next one needs its own.
+        budgets = _refilled(budgets)
     return Decision(action, replace(budgets, tried=tried))
+
+
+def _refilled(budgets: Budgets) -> Budgets:
+    return Budgets(tried=budgets.tried, batch_size_scale=budgets.batch_size_scale)
 
 
 def _name(failure: Failure) -> str:

@@ -274,6 +274,17 @@ def test_a_batch_that_runs_out_of_memory_is_first_retried_in_smaller_parts() -> 
     assert actions(history([replace(failed, process="p") for failed in whole])) == ["Retry"] * 3 + ["GiveUp"]
 
 
+@pytest.mark.parametrize("kind", ["oom", "transient"], ids=["an exception", "SIGKILL"])
+@pytest.mark.parametrize("size", [1, 8])
+def test_each_of_many_large_batches_in_a_row_is_quarantined(kind: Kind, size: int) -> None:
+    budgets = FRESH
+    for start in range(0, 10 * size, size):
+        runs = [crash(f"p{start}.{at}", (start, start + size), kind, suspicion="after retries") for at in range(4)]
+        decisions = history(runs, budgets=budgets)
+        budgets = decisions[actions(decisions).index("Quarantine")].budgets
+    assert [batch.quarantined for batch in budgets.tried] == [True] * 10
+
+
 def test_a_sample_is_not_quarantined_for_one_oom_and_one_kill() -> None:
     """People and schedulers send SIGKILL as well: the sample is left out only if the shard would be given up."""
     oom = crash("p0", (30, 32), "oom", suspicion="after retries")
