@@ -9,6 +9,7 @@ import builtins
 import contextlib
 import dataclasses
 import functools
+import os
 import signal
 import sys
 import threading
@@ -24,6 +25,7 @@ from torchmetrics import Metric
 from seamark._auto.adapters import attaching
 from seamark._auto.adapters.attributes import Holder
 from seamark._base.patching import patch, replaced, wrapped
+from seamark.monitor import slurm
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 VALUES = (
@@ -135,6 +137,14 @@ def without_sigterm_handler(trainer: Any) -> AbstractContextManager[None]:
             signal.signal(signal.SIGTERM, before)
 
     return wrapped(trainer._signal_connector, register_signal_handlers=register)
+
+
+def lacks_slurm_requeue(trainer: Any) -> bool:
+    """Whether Lightning, in a batch job's srun task, takes the launcher for torchrun and so ignores SIGUSR1."""
+    environment = getattr(trainer._accelerator_connector, "cluster_environment", None)
+    is_batch_task = slurm.is_task(os.environ) and "SLURM_PTY_PORT" not in os.environ
+    is_handled = callable(signal.getsignal(signal.SIGUSR1))
+    return is_batch_task and type(environment).__name__ == "TorchElasticEnvironment" and not is_handled
 
 
 def saves_in_background(trainer: Any) -> bool:

@@ -189,6 +189,11 @@ class FitLoop:
         """Installs the snapshot hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
         self._fetcher = _Fetcher(self._next_batch)
+        if inside.lacks_slurm_requeue(trainer):
+            tell_user(
+                "Lightning does not save and requeue at SIGUSR1 under seamark run, as under torchrun. To save before "
+                "Slurm's time limit, use #SBATCH --signal=TERM@120 (docs/operate/slurm.md)"
+            )
         with (
             wrapped(fit_loop, on_run_start=self._start, on_advance_start=self._start_epoch, on_run_end=self._end),
             wrapped(fit_loop.epoch_loop, advance=self._advance),

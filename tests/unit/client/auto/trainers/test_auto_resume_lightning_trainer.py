@@ -278,6 +278,14 @@ def test_faults_anywhere_repeat_at_most_one_step(setup, caplog):
     assert not notes(caplog)
 
 
+@pytest.mark.parametrize(("more", "said"), [({}, 1), ({"SLURM_PTY_PORT": "1"}, 0)], ids=["batch", "interactive"])
+def test_a_slurm_job_is_told_at_its_start_that_sigusr1_does_not_requeue_it(more, said, caplog):
+    tell_user.cache_clear()
+    os.environ.update(TORCHELASTIC_RUN_ID="run", SLURM_STEP_ID="0", SLURM_PROCID="0", **more)
+    compare(script_with())
+    assert sum("--signal=TERM@120" in note for note in notes(caplog)) == said
+
+
 def test_a_step_with_accumulation_is_repeated_as_a_whole(caplog):
     script = script_with(builtin.GradientAccumulationScheduler({0: 2, 1: 3}))
     assert compare(script, ("on_train_batch_start", 3), ("on_train_batch_end", 7), ("on_train_batch_start", 8)) == 4
