@@ -13,6 +13,8 @@ from msgspec.structs import replace
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import (
     CompletedEvent,
+    EventRun,
+    EventTime,
     Failure,
     FailureEvent,
     GroupStatus,
@@ -31,6 +33,8 @@ MEMBERS_TOLD = 10_000
 
 The latest quorum is always included. Without this limit, 64 quorums of a large job would not fit into one message.
 """
+REPLICAS_TOLD = 1_000
+"""Maximum total number of replica groups across the quorums in an event snapshot."""
 WHOLE_TEXTS = 64
 """Number of most recent failures whose text is not truncated in an event snapshot."""
 TEXT_TOLD = 200
@@ -53,12 +57,21 @@ class EventLog:
         self.failures: deque[FailureEvent] = deque(maxlen=RING)
         self.quorums: deque[QuorumEvent] = deque(maxlen=QUORUMS_KEPT)
         self.recoveries: deque[RecoveredEvent] = deque(maxlen=RING)
+        self._replica_quorums: deque[ReplicaQuorumEvent] = deque(maxlen=QUORUMS_KEPT)
+        """The quorums of replica groups that differ from the one before. The others come in every step."""
+        self._repeats: deque[EventRun] = deque(maxlen=RING)
+        """The runs of those other quorums."""
+        self._times: deque[EventTime] = deque(maxlen=RING + QUORUMS_KEPT)
+        """The times of the latest events that have no field for it."""
 
     def forget(self) -> None:
         """Forgets the events of an earlier job of this name."""
         self.failures.clear()
         self.quorums.clear()
         self.recoveries.clear()
+        self._replica_quorums.clear()
+        self._repeats.clear()
+        self._times.clear()
 
     def failure(self, group: str, failure: Failure) -> FailureEvent:
         """Adds the event of a failure."""
@@ -99,24 +112,36 @@ class EventLog:
         self.quorums.append(event)
         return event
 
-    def completed(self, group: str) -> CompletedEvent:
+    def completed(self, group: str, now: float = -1.0) -> CompletedEvent:
         """Adds the event of the group's completion."""
         self.sequence += 1
+        self._times.append(EventTime(self.sequence, now))
         return CompletedEvent(self.job, group, self.epoch, self.sequence)
 
-    def recovered(self, group: str, member: str, incarnation: str) -> RecoveredEvent:
+    def recovered(self, group: str, member: str, incarnation: str, now: float = -1.0) -> RecoveredEvent:
         """Adds the event of a failed member's return."""
         self.sequence += 1
         event = RecoveredEvent(self.job, group, self.epoch, self.sequence, member, incarnation)
         self.recoveries.append(event)
+        self._times.append(EventTime(self.sequence, now))
         return event
 
     def replica_quorum(
-        self, group: str, quorum_id: int, participants: list[Replica], reason: str
+        self, group: str, quorum_id: int, participants: list[Replica], reason: str, now: float = -1.0
     ) -> ReplicaQuorumEvent:
         """Adds the event of an answered quorum of replica groups."""
         self.sequence += 1
-        return ReplicaQuorumEvent(self.job, group, self.epoch, self.sequence, quorum_id, participants, reason)
+        event = ReplicaQuorumEvent(self.job, group, self.epoch, self.sequence, quorum_id, participants, reason)
+        if not self._replica_quorums or self._replica_quorums[-1].quorum_id != quorum_id:
+            # A script's own data may be large.
+            lean = [replace(replica, data="") for replica in participants]
+            self._replica_quorums.append(replace(event, participants=lean))
+            self._times.append(EventTime(self.sequence, now))
+        elif self._repeats and self._repeats[-1].last == self.sequence - 1:
+            self._repeats[-1] = replace(self._repeats[-1], last=self.sequence)
+        else:
+            self._repeats.append(EventRun(self.sequence, self.sequence))
+        return event
 
     def snapshot(self, request: int, *, completed: bool, reason: str, groups: list[GroupStatus]) -> Snapshot:
         """Builds a snapshot of the job's events, with all retained failures and as many recent quorums as fit."""
@@ -131,6 +156,9 @@ class EventLog:
             reason,
             list(self.recoveries),
             groups,
+            _last_of_replicas(list(self._replica_quorums)),
+            list(self._repeats),
+            list(self._times),
         )
 
 
@@ -152,3 +180,8 @@ def _last(quorums: list[QuorumEvent]) -> list[QuorumEvent]:
     while first > 0 and (members := members + len(quorums[first - 1].members)) <= MEMBERS_TOLD:
         first -= 1
     return quorums[min(first, len(quorums) - 1) :] if quorums else []
+
+
+def _last_of_replicas(quorums: list[ReplicaQuorumEvent]) -> list[ReplicaQuorumEvent]:
+    largest = max((len(event.participants) for event in quorums), default=0)
+    return quorums[-max(1, REPLICAS_TOLD // max(1, largest)) :]

@@ -288,7 +288,7 @@ class Group:
             reason = f"iteration {request.iteration} was aborted before all members had completed it"
             return [self._requests.reset_one(request.member, waiter, reason)]
         self._requests.completions[request.member] = waiter
-        return self.quorum.complete_if_all_returned()
+        return self.quorum.complete_if_all_returned(now)
 
     def _refusal(self, route: bytes, request: Join | Complete) -> list[Effect] | None:
         """Validates a request. Returns None to accept it, a refusal to reject it, or an empty list to ignore it."""

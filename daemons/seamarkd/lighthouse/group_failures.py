@@ -68,7 +68,7 @@ class GroupFailures:
         if report.cause.kind == "discarded":
             # The job's own rank assignment has left this member out: the others don't need it.
             group.session.active -= {report.member}
-            return group.complete_if_all_returned() or group.answer_if_ready(now)
+            return group.complete_if_all_returned(now) or group.answer_if_ready(now)
         if group.recovery.running:
             group.recovery.with_nodes.append((report, state.slot))
             return []

@@ -102,14 +102,14 @@ class GroupQuorum:
             return []
         return self._answer(now, decision.members)
 
-    def complete_if_all_returned(self) -> list[Effect]:
+    def complete_if_all_returned(self, now: float) -> list[Effect]:
         """Ends the wrapped call if the function has returned on all active members."""
         completions = self.requests.completions
         if not completions or not (self.session.active or self.membership.living) <= completions.keys():
             return []
         self.session.done = True
         effects = self.requests.complete_all(self.session.call)
-        return [*effects, Publish(self.job, self.events.completed(self.name))]
+        return [*effects, Publish(self.job, self.events.completed(self.name, now))]
 
     def heartbeats(self) -> dict[str, float]:
         """Returns the time of each live member's join request or node heartbeat, whichever is later."""

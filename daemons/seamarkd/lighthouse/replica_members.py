@@ -106,7 +106,7 @@ class ReplicaMembers:
         failed = self.failed.pop(replica_id, None)
         if failed is None:
             return [], known
-        effects: list[Effect] = [Publish(self._job, self._events.recovered(REPLICAS, replica_id, incarnation))]
+        effects: list[Effect] = [Publish(self._job, self._events.recovered(REPLICAS, replica_id, incarnation, now))]
         if failed.event.failure.incarnation == incarnation:
             # The others have aborted their process groups. This member may still wait for them.
             effects.append(Send(route, failed.event))

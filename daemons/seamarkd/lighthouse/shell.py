@@ -198,7 +198,10 @@ class LighthouseShell:
             self._has_first_release_peer = not takes_new_fields(self._requests.sender_release)
         if isinstance(message, Roster) and message.submission:
             self._coordinator = route if takes_new_fields(self._requests.sender_release) else b""
-        self._perform(self.core.handle(time.monotonic(), route, message))
+        effects = self.core.handle(time.monotonic(), route, message)
+        if not takes_new_fields(self._requests.sender_release):
+            effects = [_for_first_release(effect, route) for effect in effects]
+        self._perform(effects)
         if self._period > TICK and self.core.waits:
             self._timer.cancel()
             self._tick_in(TICK)
@@ -275,3 +278,10 @@ class LighthouseShell:
         result = await probe(order.address)
         now = time.monotonic()
         self._perform(self.core.member_probed(now, order.job, order.member, order.incarnation, result))
+
+
+def _for_first_release(effect: Effect, route: bytes) -> Effect:
+    """An effect without the fields that release 0.1.0 refuses, if it is a message to this route."""
+    if isinstance(effect, Send) and effect.to == route:
+        return Send(route, effect.message.for_first_release())
+    return effect

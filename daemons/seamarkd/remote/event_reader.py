@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from seamark.protocol.messages import CompletedEvent, Event, EventBeat, Snapshot
+from seamark.protocol.messages import CompletedEvent, Event, EventBeat, EventRun, Snapshot
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.remote.errors import UnreachableError
 
@@ -23,15 +23,26 @@ class EventReader:
         self._snapshot = snapshot
         # Each job has a cursor of its own, because a restart of the lighthouse is reported for each job.
         self._cursors: defaultdict[str, EventCursor] = defaultdict(EventCursor)
+        self._times: dict[str, dict[tuple[int, int], float]] = {}
+        """For each job, the times in its latest snapshot, by epoch and number."""
+        self._repeats: dict[str, list[EventRun]] = {}
+        """For each job, the runs of unchanged quorums in its latest snapshot. Nobody misses these."""
+
+    def time_of(self, event: Event) -> float:
+        """When an event from the latest snapshot was published, on the lighthouse's clock; -1.0 if that doesn't say."""
+        return self._times.get(event.job, {}).get((event.epoch, event.sequence), -1.0)
 
     def history(self, job: str) -> list[Event | str]:
         """The events of a job until now that have not been returned yet."""
         snapshot = self._snapshot(job)
         if snapshot is None:
             return []
+        self._times[job] = {(snapshot.epoch, time.sequence): time.at for time in snapshot.times}
+        self._repeats[job] = snapshot.repeats
         kept: dict[int, Event] = {event.sequence: event for event in snapshot.failures}
         kept |= {event.sequence: event for event in snapshot.quorums}
         kept |= {event.sequence: event for event in snapshot.recovered}
+        kept |= {event.sequence: event for event in snapshot.replica_quorums}
         if snapshot.completed and snapshot.sequence not in kept:
             group = snapshot.quorums[-1].group if snapshot.quorums else ""
             kept[snapshot.sequence] = CompletedEvent(job, group, snapshot.epoch, snapshot.sequence)
@@ -77,6 +88,8 @@ class EventReader:
         if cursor.turn(epoch) == "old" or (first := cursor.position(job) + 1) > last:
             return []
         cursor.advance(job, last)
+        if any(run.first <= first and last <= run.last for run in self._repeats.get(job, ())):
+            return []
         return [f"{job}: {numbers(first, last)} no longer kept by the lighthouse"]
 
 

@@ -1,10 +1,9 @@
-"""Human-readable descriptions of failures and other events: what failed, why, when, and what to check."""
+"""Human-readable descriptions of failures: what failed, why, when, and what to check."""
 
 from __future__ import annotations
 
 import signal
 
-from seamark._base.shortening import listed
 from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     ALL_RESTARTED,
@@ -14,17 +13,10 @@ from seamark.protocol.messages import (
     REPAIRED,
     REPLACED,
     UNDECIDED,
-    CompletedEvent,
-    Event,
     Failure,
-    FailureEvent,
     Incident,
     Incidents,
-    QuorumEvent,
-    RecoveredEvent,
-    ReplicaQuorumEvent,
 )
-from seamarkd.common.counts import counted
 from seamarkd.common.detectors import LOST_NODE, bad_step_in, code_of, is_bad_step, is_drill, is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
@@ -113,38 +105,3 @@ def began_at(failure: Failure) -> float:
 def dates_of(answer: Incidents) -> dict[int, float]:
     """The Unix times of incidents by their numbers, as far as the coordinator knows them."""
     return {incident.number: at for incident, at in zip(answer.incidents, answer.dates, strict=False) if at >= 0}
-
-
-def published_at(event: Event) -> float:
-    """When an event was published, in the lighthouse's monotonic seconds; -1.0 if the event has no time."""
-    match event:
-        case FailureEvent():
-            return event.failure.published_at
-        case QuorumEvent():
-            return event.answered_at
-        case CompletedEvent() | RecoveredEvent() | ReplicaQuorumEvent():
-            return -1.0
-
-
-def describe_event(event: Event) -> str:
-    """An event of the lighthouse in one line."""
-    match event:
-        case FailureEvent(failure=failure):
-            text = describe(failure)
-            return text if failure.iteration < 0 else f"{text} (iteration {failure.iteration})"
-        case RecoveredEvent():
-            return f"{event.member} is back"
-        case ReplicaQuorumEvent():
-            steps = sorted({replica.step for replica in event.participants})
-            at = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}" if steps else "no step"
-            names = listed(replica.replica_id for replica in event.participants)
-            return f"quorum: {counted(len(event.participants), 'replica')} at {at}: {names}"
-        case QuorumEvent():
-            text = (
-                f"quorum: iteration {event.iteration}, {counted(len(event.members), 'rank')}, restart {event.restarts}"
-            )
-            if event.consequences:
-                text += f" (with {counted(len(event.consequences), 'consequence')} of the same incident)"
-            return text
-        case CompletedEvent():
-            return "completed"

@@ -9,7 +9,8 @@ from seamark.protocol.messages import (
     Replica,
 )
 from seamarkd.common.worker_exits import exit_cause
-from seamarkd.views.failures import describe_event, first_check
+from seamarkd.views.events import describe_event
+from seamarkd.views.failures import first_check
 from support.events import lost, quorum, recovered, replica_lost, replica_quorum
 
 

@@ -184,8 +184,27 @@ class SnapshotRequest(Message, frozen=True):
     job: Name
 
 
+class EventRun(Part, frozen=True):
+    """The numbers of the first and the last of several consecutive events."""
+
+    first: Count
+    last: Count
+
+
+class EventTime(Part, frozen=True):
+    """When the event with this number was published, on the lighthouse's clock."""
+
+    sequence: Count
+    at: Moment
+
+
 class Snapshot(Message, frozen=True):
-    """A job as of event ``sequence``: its failures, last quorums, completion and groups."""
+    """A job as of event ``sequence``: its failures, last quorums, completion and groups.
+
+    ``replica_quorums``: the last ones that differ from the quorum before. ``repeats``: the runs of the others.
+    ``times``: those of the events without a time of their own. An event can't gain a field, because it also goes to
+    subscribers of release 0.1.0.
+    """
 
     type_id = 35
     direction = "lighthouse -> agent, coordinator, subscriber"
@@ -199,6 +218,9 @@ class Snapshot(Message, frozen=True):
     reason: Text
     recovered: list[RecoveredEvent] = []
     groups: list[GroupStatus] = []
+    replica_quorums: list[ReplicaQuorumEvent] = []
+    repeats: list[EventRun] = []
+    times: list[EventTime] = []
 
     def for_first_release(self) -> Self:
         """Returns a copy without the fields that release 0.1.0 refuses."""
@@ -207,4 +229,7 @@ class Snapshot(Message, frozen=True):
             failures=[event.for_first_release() for event in self.failures],
             quorums=[event.for_first_release() for event in self.quorums],
             groups=[group.for_first_release() for group in self.groups],
+            replica_quorums=[],
+            repeats=[],
+            times=[],
         )

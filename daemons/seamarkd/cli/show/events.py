@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -23,6 +23,7 @@ from seamark.protocol.messages import (
     Incidents,
     IncidentsRequest,
     QuorumEvent,
+    ReplicaQuorumEvent,
     StatusRequest,
 )
 from seamarkd.cli.options import config_option
@@ -35,7 +36,8 @@ from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.event_feed import EventFeed
 from seamarkd.remote.event_reader import EventReader
-from seamarkd.views.failures import dates_of, describe_event, published_at
+from seamarkd.views.events import describe_event, published_at
+from seamarkd.views.failures import dates_of
 from seamarkd.views.text import printable
 
 NO_TIME = "---------- --:--:--.---"
@@ -51,7 +53,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
     """Prints failures, recoveries and quorums of JOB, or of all jobs, with dates in this host's time zone.
 
     The lighthouse keeps the latest events of each job. For older events, only the failures are shown, which the
-    coordinator stores.
+    coordinator stores. Replica groups form a quorum in every step: only a changed one is printed, except by -f --json.
 
     \b
     Examples:
@@ -67,8 +69,8 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
         if offset is None and since is not None:
             raise click.UsageError("--since needs the clock of the lighthouse, which is too old: run this on its host")
         not_before = time.time() - offset - since if since is not None and offset is not None else None
-        printer = Printer(as_json=as_json, offset=offset, not_before=not_before)
         reader = EventReader(feed.snapshot)
+        printer = Printer(as_json=as_json, offset=offset, not_before=not_before, time_of=reader.time_of)
         for name, incidents in jobs.items():
             stored = _stored(coordinator, name, incidents, config)
             items = reader.history(name)
@@ -79,7 +81,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
             if isinstance(message, EventBeat):
                 printer.show(reader.beat(message, job))
             elif isinstance(message, Event):
-                printer.show(reader.event(message))
+                printer.show(reader.event(message), just_received=message)
     return 0
 
 
@@ -139,32 +141,49 @@ class Printer:
     """Prints the output of an EventReader. In JSON mode, notices such as those about missed events go to stderr.
 
     ``offset`` is Unix time minus the lighthouse's clock, or None if unknown. Events earlier than ``not_before``, on the
-    lighthouse's clock, are skipped.
+    lighthouse's clock, are skipped. ``time_of`` gives the time of an event that has no field for it, or -1.
     """
 
     as_json: bool
     offset: float | None = None
     not_before: float | None = None
+    time_of: Callable[[Event], float] = lambda event: -1.0
+    _quorums: dict[str, int] = field(default_factory=dict, init=False)
+    """The id of the latest printed quorum of each job's replica groups."""
     _reached: dict[str, float] = field(default_factory=dict, init=False)
     """The latest event timestamp of each job. Subsequent events without a timestamp are at least this recent."""
 
-    def show(self, items: list[Event | str]) -> None:
+    def show(self, items: list[Event | str], just_received: Event | None = None) -> None:
+        """Prints events and notices. If the event ``just_received`` has no time, it gets the present one."""
         sentences: list[str] = []
         for item in items:
             if isinstance(item, str):
                 sentences.append(item)
                 continue
-            at = published_at(item)
+            at = max(published_at(item), self.time_of(item))
             reached = self._reached[item.job] = max(at, self._reached.get(item.job, -1.0))
-            if self.not_before is not None and 0 <= reached < self.not_before:
+            if item is not just_received and self.not_before is not None and 0 <= reached < self.not_before:
                 # Events that were missed before this one are too old as well.
                 sentences.clear()
                 continue
             self._print_sentences(sentences)
             sentences = []
+            if self._is_repeat(item) and not self.as_json:
+                continue
             event = without_reporter(item) if isinstance(item, FailureEvent) else item
-            self._print(event, at + self.offset if self.offset is not None and at >= 0 else -1.0)
+            if self.offset is not None and at >= 0:
+                self._print(event, at + self.offset)
+            else:
+                self._print(event, time.time() if item is just_received else -1.0)
         self._print_sentences(sentences)
+
+    def _is_repeat(self, event: Event) -> bool:
+        """Whether an event is a quorum of replica groups that has not changed since the one before."""
+        if not isinstance(event, ReplicaQuorumEvent):
+            return False
+        before = self._quorums.get(event.job)
+        self._quorums[event.job] = event.quorum_id
+        return before == event.quorum_id
 
     def show_past(self, events: list[tuple[float, FailureEvent]]) -> None:
         """Prints older events, which only the coordinator has, each with its Unix time. They have no number."""

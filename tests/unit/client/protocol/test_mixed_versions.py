@@ -76,6 +76,7 @@ NEW = {
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),
+    *("Snapshot.replica_quorums", "Snapshot.repeats", "Snapshot.times", "EventRun", "EventTime"),
     *("Beat.problems", "NodeStatus.problems", "NodeStatus.host"),
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
     *("NodeHello.takes_own_slots", "Roster.world_size", "Roster.node_count"),
