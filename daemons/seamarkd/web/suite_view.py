@@ -46,7 +46,8 @@ from seamarkd.remote.addresses import exposed, on_this_host
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel
 from seamarkd.views.accounts import Accounts
-from seamarkd.views.failures import dates_of, published_at
+from seamarkd.views.events import published_at
+from seamarkd.views.failures import dates_of
 from seamarkd.web.daemon_link import DaemonLink
 from seamarkd.web.recent_faults import Fault, RecentFaults
 from seamarkd.web.shared_answers import SharedAnswers

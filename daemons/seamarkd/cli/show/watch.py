@@ -16,7 +16,7 @@ from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.remote.event_feed import EventFeed
 from seamarkd.remote.event_reader import EventReader
-from seamarkd.views.failures import describe_event
+from seamarkd.views.events import describe_event
 
 FAULTS_KEPT = 50
 JOBS_FOLLOWED = 50
