@@ -284,7 +284,7 @@ class ManagerCore:
             case Refused() if self._pending is not None and message.request in (0, self._pending.request):
                 return self._refuse_all(message.code, message.reason)
             case Acknowledged(request) if self._withdrawn_by and self._pending and request == self._pending.request:
-                return self._refuse_all("TIMEOUT", self._why_no_quorum(now))
+                return self._refuse_all("TIMEOUT", self._why_no_quorum(now, message.note))
             case Acknowledged() if self._leaving is not None and message.request == self._leaving.request:
                 self.left = True
         return []
@@ -357,12 +357,14 @@ class ManagerCore:
                 effects += self._send_pending(now)
         return effects
 
-    def _why_no_quorum(self, now: float) -> str:
+    def _why_no_quorum(self, now: float, waited_for: str = "") -> str:
         if self._pending is None:
             absent = sorted(set(range(self._settings.world_size)) - self._asking.keys())
             return f"ranks {absent} of replica group {self._settings.replica_id} did not ask for a quorum in time"
         if now - self._heard_at > RECONNECT_AFTER:
             return f"the lighthouse at {self._settings.lighthouse} has not answered for {now - self._heard_at:.1f} s"
+        if waited_for:
+            return f"no quorum was reached in time: {waited_for}"
         return "no quorum was reached in time (`seamark status` says what it waits for)"
 
     def _withdrawal(self, pending: ReplicaJoin) -> ToLighthouse:

@@ -398,7 +398,7 @@ class Lighthouse:
 
     def _replica_withdraw(self, now: float, route: bytes, request: ReplicaWithdraw) -> list[Effect]:
         group = self.replicas.get(request.job)
-        return group.withdraw(route, request) if group else [Send(route, Acknowledged(request.request))]
+        return group.withdraw(now, route, request) if group else [Send(route, Acknowledged(request.request))]
 
     def _forget_node(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
         """Declares a silent node lost at an operator's request.

@@ -89,7 +89,7 @@ class ReplicaRequests:
             for route, recipients in _by_route(waiting.values()).items()
         ]
 
-    def withdraw(self, route: bytes, withdrawal: ReplicaWithdraw) -> list[Effect]:
+    def withdraw(self, route: bytes, withdrawal: ReplicaWithdraw, note: str) -> list[Effect]:
         """Cancels a join request whose caller has stopped waiting, so that the next quorum excludes the member."""
         for requests in (self.newcomers, self.joins):
             waiting = requests.get(withdrawal.replica_id)
@@ -102,7 +102,7 @@ class ReplicaRequests:
         number, _ = self._last_answered(withdrawal.incarnation)
         if withdrawal.request > number:
             self._answered[withdrawal.incarnation] = (withdrawal.request, OVER)
-        return [Send(route, Acknowledged(withdrawal.request))]
+        return [Send(route, Acknowledged(withdrawal.request, note))]
 
     def forget_all_but(self, incarnations: set[str]) -> None:
         """Drops the reply records of all processes except ``incarnations``."""

@@ -47,6 +47,7 @@ PROBE_AGAIN = 0.02
 PROBE_COST = 2e-5
 """Upper estimate of one probe's cost in seconds, used to space out probe rounds in large groups."""
 PROBES_AT_ONCE = 64
+JUST_STARTED = "this lighthouse was just started: it is waiting for the replica groups to reconnect"
 
 
 class ReplicaOptions(Struct, frozen=True):
@@ -85,6 +86,8 @@ class ReplicaGroup:
         self._broken = False
         """Whether a member of the last quorum has since been lost or has missed the quorum reply."""
         self._expected: dict[str, float] = {}
+        self._gave_up: set[str] = set()
+        """The members whose callers have stopped waiting since the last quorum."""
         self._tick_due = 0.0
         self._probe_at = 0.0
 
@@ -198,9 +201,13 @@ class ReplicaGroup:
             heard += self.answer_if_ready(now)
         return [*heard, *self._probe_absent(now)]
 
-    def withdraw(self, route: bytes, withdrawal: ReplicaWithdraw) -> list[Effect]:
-        """Cancels a join request whose caller has stopped waiting."""
-        return self.requests.withdraw(route, withdrawal)
+    def withdraw(self, now: float, route: bytes, withdrawal: ReplicaWithdraw) -> list[Effect]:
+        """Cancels a join request whose caller has stopped waiting. The answer says what the quorum waited for."""
+        waited_for = ""
+        if withdrawal.replica_id in self.requests.joins:
+            waited_for = self._reason(self.decide(now)) if self._settled(now) else JUST_STARTED
+            self._gave_up.add(withdrawal.replica_id)
+        return self.requests.withdraw(route, withdrawal, waited_for)
 
     def _may_be_complete(self) -> bool:
         """Cheaply checks whether a quorum is possible, to avoid computing the full decision on every join."""
@@ -286,11 +293,23 @@ class ReplicaGroup:
         if not self.requests.joins:
             return []
         if not self._settled(now):
-            self.reason = "this lighthouse was just started: it is waiting for the replica groups to reconnect"
+            self.reason = JUST_STARTED
             return []
         decision = self.decide(now)
-        self.reason = decision.reason
-        return [] if decision.members is None else self._answer(decision.members)
+        self.reason = self._reason(decision)
+        return [] if decision.members is None else self._answer(now, decision.members)
+
+    def _reason(self, decision: Decision) -> str:
+        """A decision's reason. No timeout ends the wait for a majority, so that one also names the cure."""
+        if decision.kind != "not_majority_of_healthy":
+            return decision.reason
+        absent = (self.members.living.keys() | self._expected.keys()) - self.requests.joins.keys()
+        late = listed(sorted(absent - self._gave_up or absent))
+        return (
+            f"the quorum waits for {late}: alive, but not asking for it. Even after the join timeout it needs "
+            f"{decision.healthy // 2 + 1} of the {decision.healthy} live replica groups, so that no two halves train "
+            f"apart. To continue without {late}, end the processes there; to wait longer, raise quorum_timeout"
+        )
 
     def _settled(self, now: float) -> bool:
         return now >= self._settles_at or (self._previous is not None and not self._expected)
@@ -322,7 +341,7 @@ class ReplicaGroup:
             expected=self._expected,
         )
 
-    def _answer(self, chosen: list[str]) -> list[Effect]:
+    def _answer(self, now: float, chosen: list[str]) -> list[Effect]:
         joins = [self.requests.joins.pop(member) for member in chosen]
         participants = [waiting.request.replica for waiting in joins]
         failed = max(replica.commit_failures for replica in participants)
@@ -332,10 +351,11 @@ class ReplicaGroup:
         renewed = self._broken or processes != self._processes
         quorum_id = next_quorum_id(self._previous, chosen, max(failed, int(renewed)), floor=self._floor)
         self._processes, self._broken = processes, False
+        self._gave_up.clear()
         self._participants = participants
         self._previous = PreviousQuorum(quorum_id, frozenset(chosen))
         effects = self.requests.answer(joins, quorum_id, participants)
-        event = self._events.replica_quorum(REPLICAS, quorum_id, participants, self.reason)
+        event = self._events.replica_quorum(REPLICAS, quorum_id, participants, self.reason, now)
         for member in chosen:
             self.members.living[member].since = event.sequence
         return [*effects, Publish(self.job, event)]
@@ -379,7 +399,7 @@ class ReplicaGroup:
             job=self.job,
             group=REPLICAS,
             quorum_id=self.quorum_id,
-            reason=self.decide(now).reason if joins and self._settled(now) else self.reason,
+            reason=self._reason(self.decide(now)) if joins and self._settled(now) else self.reason,
             settled=self._settled(now),
             members=[
                 GroupMember(

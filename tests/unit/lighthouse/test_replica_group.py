@@ -275,10 +275,10 @@ def test_a_withdrawn_join_no_longer_counts() -> None:
     bench = Bench()
     bench.beat("a", "b")
     bench.join("a")
-    bench.group.withdraw(b"a", ReplicaWithdraw("job", "a", "a-0", 9))
+    bench.group.withdraw(bench.now, b"a", ReplicaWithdraw("job", "a", "a-0", 9))
     assert bench.group.status(0.0).members[0].joined, "of another process"
-    bench.said = bench.group.withdraw(b"a", ReplicaWithdraw("job", "a", "a-1", 1))
-    assert bench.sent(Acknowledged) == [Acknowledged(1)]
+    bench.said = bench.group.withdraw(bench.now, b"a", ReplicaWithdraw("job", "a", "a-1", 1))
+    assert [answer.request for answer in bench.sent(Acknowledged)] == [1]
     assert not bench.group.status(0.0).members[0].joined
 
 
@@ -380,3 +380,23 @@ def test_a_group_that_sets_no_join_timeout_follows_one_that_does_but_two_values_
     assert bench.sent(ReplicaQuorum) == []
     bench.tick(1.0)
     assert [replica.replica_id for replica in bench.sent(ReplicaQuorum)[0].participants] == ["a", "b", "d"]
+
+
+def test_half_of_the_groups_learn_whom_they_wait_for_until_those_end() -> None:
+    bench = Bench()
+    bench.beat("a", "b", "c", "d")
+    for name in "ab":
+        bench.join(name, join_timeout=1.0)
+    bench.tick(2.0)
+    assert bench.sent(ReplicaQuorum) == []
+    reason = bench.group.status(bench.now).reason
+    assert reason.startswith("the quorum waits for c, d: ")
+    assert "needs 3 of the 4 live replica groups" in reason
+    for name in "ab":
+        bench.said = bench.group.withdraw(bench.now, b"", ReplicaWithdraw("job", name, f"{name}-1", 1))
+        assert [answer.note for answer in bench.sent(Acknowledged)] == [reason], "not for one that has given up"
+    bench.group.process_lost(bench.now, "d-1", Cause(kind="gone", text=""), "agent")
+    for name in "ab":
+        bench.join(name, join_timeout=1.0)
+    bench.tick(3.5)
+    assert members(bench.sent(ReplicaQuorum)[0]) == ["a", "b"]

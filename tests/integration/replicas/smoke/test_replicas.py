@@ -20,7 +20,16 @@ import seamark
 import seamarkd.lighthouse
 from seamark.manager import Manager, Quorum, QuorumTimeout
 from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import REPLICAS, Acknowledged, InjectFailure, LighthouseStatus, Message, StatusRequest
+from seamark.protocol.messages import (
+    REPLICAS,
+    Acknowledged,
+    InjectFailure,
+    LighthouseStatus,
+    Message,
+    Snapshot,
+    SnapshotRequest,
+    StatusRequest,
+)
 from support.proofs import size
 from support.replica_training import train_through_kills
 from support.standalone import wait_for
@@ -272,6 +281,24 @@ def test_two_processes_under_one_name_and_a_quorum_that_nobody_can_form() -> Non
         with pytest.raises(QuorumTimeout, match="no quorum was reached"):
             managers["A"].start_quorum(target_min_world_size=5)
         assert joined(served) == set(), "a caller that gave up is withdrawn"
+
+
+def test_a_timeout_names_the_late_group_and_the_cure_works() -> None:
+    with lighthouse() as served, pair(served, use_async_quorum=False) as managers:
+        with pytest.raises(QuorumTimeout, match="waits for B: .* needs 2 of the 2 .* end the processes there"):
+            managers["A"].start_quorum(timeout=1.0)
+        managers["B"].shutdown()
+        managers["A"].start_quorum()
+        assert managers["A"].num_participants() == 1
+
+
+def test_a_subscriber_of_the_first_release_gets_no_history_that_it_would_refuse() -> None:
+    with lighthouse() as served, pair(served, use_async_quorum=False) as managers:
+        managers["B"].shutdown()
+        managers["A"].start_quorum()
+        snapshot = ask(served, SnapshotRequest(1, "default"))
+        assert isinstance(snapshot, Snapshot)
+        assert (snapshot.sequence > 0, snapshot.replica_quorums, snapshot.times) == (True, [], [])
 
 
 def test_who_takes_part_is_answered_at_once() -> None:
