@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import os
+import stat
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -187,8 +189,14 @@ def _write(tensors: dict[str, torch.Tensor], tied: Mapping[str, str], path: Path
     # Imported only here: it is optional.
     from safetensors.torch import save_file
 
+    # safetensors renames a private temporary file. A new file shows the mode that the user's umask gives.
+    path.touch()
+    mode = stat.S_IMODE(path.stat().st_mode)
     # The format can't share memory, so tied weights are stored once, as ``save_model`` and transformers do.
     save_file(tensors, path, {**{alias: name for alias, name in tied.items() if name in tensors}, "format": "pt"})
+    # Some mounts have no modes.
+    with contextlib.suppress(OSError):
+        path.chmod(mode)
 
 
 def _shards_of(weights: Mapping[str, ShardedWeight], limit: int) -> dict[str, list[str]]:

@@ -46,6 +46,8 @@ def test_the_weights_of_a_stopped_job(bucket, tmp_path, kind):
         assert "warning" not in done.output
         torch.testing.assert_close(torch.load(file), expected := torch.load(tmp_path / f"{step}.pt"), rtol=0, atol=0)
     command("export", "--shard-megabytes", 1, location, tmp_path / "model")
+    (tmp_path / "ordinary").touch()
+    assert {file.stat().st_mode for file in tmp_path.glob("model/model*")} == {(tmp_path / "ordinary").stat().st_mode}
     model, tokens = LlamaForCausalLM.from_pretrained(tmp_path / "model"), torch.arange(8)[None]
     (reference := LlamaForCausalLM(model.config).eval()).load_state_dict(expected)
     assert torch.equal(model(tokens).logits, reference(tokens).logits)
