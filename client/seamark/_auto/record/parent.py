@@ -30,6 +30,7 @@ from seamark._auto.record.events import (
 from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._base import urls
 from seamark._base.aborts import RunRefused
+from seamark._base.shell import shell_command
 from seamark._base.shortening import listed
 from seamark._objects.locations import any_store
 from seamark._objects.store import abort_after
@@ -38,6 +39,7 @@ DEAD_END = "no position at the end of training"
 """With a training's number, the name of the `Note` with the step of a final state from which no run can continue."""
 MOST_FOLDERS = 200
 STATE = re.compile(r"(loop|trainer|final)-\d+")
+IN_STEP = re.compile(r"(?P<state>.*?)(/shard-[-\d]+)?/(step|snapshot)_(?P<step>\d{8,})[^/]*(/rank-[^/]+)?", re.DOTALL)
 RUN_DIRECTORY = re.compile(rf"{names.DIRECTORY}(-[0-9a-f]{{8}}(?:-(?P<set>\d+)-[0-9a-f]{{8}})?(-1)?)?(\.\d+)?")
 
 
@@ -147,7 +149,17 @@ def find_parent(location: str, step: int | None, own: str, record: RunRecord) ->
     return Parent(found.run, parts, seed, time.time(), record.job), list(_inherited(events, record.program))
 
 
+def _refuse_single_step(location: str) -> None:
+    """Raises RestartAbort with the options to write instead, if ``location`` is the folder or a file of one step."""
+    if found := IN_STEP.fullmatch(location):
+        run = re.sub(rf"/{STATE.pattern}$", "", found["state"])
+        if RUN_DIRECTORY.fullmatch(os.path.basename(run)):
+            options = shell_command(["--resume-from", urls.relative(run), "--resume-step", str(int(found["step"]))])
+            raise RestartAbort(f"--resume-from takes the directory of a run, and not one of its steps: write {options}")
+
+
 def _only_candidate(location: str, own: str) -> _Candidate:
+    _refuse_single_step(location)
     if not urls.is_url(location) and not os.path.isdir(location):
         raise RunRefused(
             f"--resume-from: {location} is not a directory. Name the --checkpoint-dir of the earlier run, or the "
@@ -161,6 +173,11 @@ def _only_candidate(location: str, own: str) -> _Candidate:
     for each in sorted(map(_candidate, runs), key=lambda each: len(each.events)):
         found[frozenset(place for _, steps in each.loops for place in steps.values())] = each
     found.pop(frozenset(), None)
+    if not found and re.fullmatch(r"checkpoint[-_]\d+", os.path.basename(location)):
+        raise RestartAbort(
+            f"--resume-from: {location} is a checkpoint of the script itself. Pass it to the script's own option, or "
+            "name the directory of a run, which seamark checkpoints list shows, and choose a step with --resume-step"
+        )
     if not found:
         raise RunRefused(
             f"--resume-from: {location} has no checkpoint of a run with --auto-resume. A finished run stays only with "
