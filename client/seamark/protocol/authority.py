@@ -222,6 +222,8 @@ def refusal(receiver: Receiver, role: Role, name: str, message: Message) -> Refu
     kind = type(message).__name__
     if type(message) not in MAY_SEND[receiver].get(role, _NOTHING):
         return Refusal("not_allowed", f"{_described(role, name)} may not send {kind} to {_named(receiver)}")
+    if role == "node" and isinstance(message, FollowJob) and message.found is not None:
+        return Refusal("not_allowed", f"{_described(role, name)} may not report the checkpoints of earlier jobs")
     if role in ("node", "guest") and not isinstance(message, NodeEventsRequest):
         claimed = getattr(message, "node", name)
         # An agent that restarts its TCPStore names no node: the store stays there.

@@ -70,6 +70,7 @@ from seamarkd.common import older_releases
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.found_states import states_found
 from seamarkd.coordinator.handlers.inventory import Inventory
 from seamarkd.coordinator.handlers.job_code import CodeReports
 from seamarkd.coordinator.handlers.lifecycle import CopyResults, Lifecycle
@@ -165,7 +166,7 @@ class Coordinator:
         }
         """Handlers that also receive the guest user who will own the new node or job."""
         self._job_requests: dict[type[Message], Callable[[float, bytes, Job, Any], list[Effect]]] = {
-            FollowJob: users.follow,
+            FollowJob: self._follow,
             StopJob: self._stop,
             SignalJob: signals.forward,
             IncidentsRequest: users.incidents,
@@ -311,6 +312,9 @@ class Coordinator:
     def _forget(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
         effects = self._nodes.forget(now, route, request)
         return effects if request.node in self.nodes else [*self._silent_hosts.forgotten(now, request.node), *effects]
+
+    def _follow(self, now: float, route: bytes, job: Job, request: FollowJob) -> list[Effect]:
+        return [*states_found(job, request.found), *self._users.follow(now, route, job, request)]
 
     def _stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
         if job.tracked and job.waits.silent_since:

@@ -150,12 +150,12 @@ def find_parent(location: str, step: int | None, own: str, record: RunRecord) ->
 
 
 def _refuse_single_step(location: str) -> None:
-    """Raises RestartAbort with the options to write instead, if ``location`` is the folder or a file of one step."""
+    """Raises RunRefused with the options to write instead, if ``location`` is the folder or a file of one step."""
     if found := IN_STEP.fullmatch(location):
         run = re.sub(rf"/{STATE.pattern}$", "", found["state"])
         if RUN_DIRECTORY.fullmatch(os.path.basename(run)):
             options = shell_command(["--resume-from", urls.relative(run), "--resume-step", str(int(found["step"]))])
-            raise RestartAbort(f"--resume-from takes the directory of a run, and not one of its steps: write {options}")
+            raise RunRefused(f"--resume-from takes the directory of a run, and not one of its steps: write {options}")
 
 
 def _only_candidate(location: str, own: str) -> _Candidate:
@@ -174,7 +174,7 @@ def _only_candidate(location: str, own: str) -> _Candidate:
         found[frozenset(place for _, steps in each.loops for place in steps.values())] = each
     found.pop(frozenset(), None)
     if not found and re.fullmatch(r"checkpoint[-_]\d+", os.path.basename(location)):
-        raise RestartAbort(
+        raise RunRefused(
             f"--resume-from: {location} is a checkpoint of the script itself. Pass it to the script's own option, or "
             "name the directory of a run, which seamark checkpoints list shows, and choose a step with --resume-step"
         )

@@ -29,6 +29,7 @@ from seamark.protocol.messages.jobs import JobSpec
 from seamark.protocol.messages.pace import Slowness
 from seamark.protocol.messages.protection import Protection
 from seamark.protocol.messages.ranks import Member
+from seamark.protocol.messages.reports import FoundStates
 from seamark.protocol.messages.shards import DatasetStatus
 from seamark.protocol.messages.waits import Wait
 from seamark.protocol.messages.workers import Stamps
@@ -68,6 +69,8 @@ class FollowJob(Message, frozen=True):
     answer = "JobStatus | Refused"
     request: Count
     job: Name
+    found: FoundStates | None = None
+    """Set once by the command that has submitted the job."""
 
 
 class JobStatus(Message, frozen=True):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta
 
 from seamark.protocol.messages.advice import Note
 from seamark.protocol.messages.base import Count, Iteration, Message, Name, Part, Short, Text
@@ -23,6 +25,16 @@ class SaveReport(Part, frozen=True, tag="save"):
     part: Count = 0
     parts: Count = 1
     attempt: Short = ""
+
+
+class FoundStates(Part, frozen=True):
+    """What earlier jobs have left in a job's checkpoint directory, as its command has read it at the start.
+
+    ``found_saves`` is empty if there is nothing. ``is_resumed``: whether the job loads these states by itself.
+    """
+
+    found_saves: Annotated[list[SaveReport], Meta(max_length=32)]
+    is_resumed: bool = False
 
 
 class TrainingReport(Part, frozen=True, tag="training"):

@@ -38,6 +38,7 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
 from seamarkd.common.older_releases import coded_stop
 from seamarkd.common.worker_exits import preemption_grace
+from seamarkd.coordinator.handlers.found_states import place_to_read
 from seamarkd.coordinator.handlers.job_details import details_of_all
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -107,6 +108,7 @@ class UserRequests:
             job.notice = notice(earlier, kept, spec.argv) if kept else lost
         elif request.books or request.resume == "always":
             job.notice = first_run(request.books)
+        job.unread = place_to_read(spec)
         job.commands = {request.submission: request.host} if request.host else {}
         job.submitter, job.began_at = request.submitter, now + cluster.unix_offset
         log.info("a job was submitted", extra={"job": spec.name, "user": guest or request.submitter or "unknown"})

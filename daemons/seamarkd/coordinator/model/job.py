@@ -122,6 +122,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     gpus: dict[str, list[str]] = {}
     notes: list[str] = []
     disks: Disks = {}
+    unread: str = ""
     code: list[str] = []
     code_generation: int = -1
     new_keepers: bool = False
@@ -211,6 +212,8 @@ class Job(Struct):
     checks: JobChecks = field(default_factory=JobChecks)
     losses: list[StepLoss] = field(default_factory=list)
     """Some losses of rank 0, in the order of their arrival. They are stored only with other changes of the job."""
+    unread: str = ""
+    """The place of the job's checkpoints, until its command has read it. So long, empty ``disks`` prove nothing."""
     disks: Disks = field(default_factory=dict)
     trainings: Trainings = field(default_factory=dict)
     code: list[str] = field(default_factory=list)

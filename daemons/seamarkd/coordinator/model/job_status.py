@@ -108,6 +108,8 @@ def _last_lines(job: Job) -> list[Note]:
         return [Note(f"the state of an earlier job stays in {job.earlier_state}"), GOES_ON]
     # The checkpoint of a tracked job is a snapshot in memory.
     checkpoint = 0 if job.tracked else job.checkpoint
+    if job.unread and not (job.disks or job.trainings or checkpoint) and job.state != "SUCCEEDED":
+        return [Note(f"it is not known whether {job.unread} has a checkpoint")]
     lines = last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
     if job.state != "FAILED":
         return lines

@@ -13,6 +13,7 @@ from seamark.protocol.messages import (
     NO_KNOWN_STEP,
     RESUME,
     RESUME_IF_LOADED,
+    FoundStates,
     JobProgress,
     Note,
     SaveReport,
@@ -44,6 +45,10 @@ class Disk(Struct, frozen=True):
     failure: str = ""
     is_written: bool = False
     """Whether this job wrote the step. A step that it only found may be corrupt, and be replaced by a lower one."""
+    is_of_command: bool = False
+    """Whether only the job's command has seen the step. The ranks may have reasons to use another directory."""
+    is_resumed: bool = False
+    """Whether the job resumes such a step by itself."""
 
 
 class Training(Struct, frozen=True):
@@ -107,6 +112,8 @@ def take_report(disks: Disks, trainings: Trainings, incomplete: Incomplete, repo
         now = Disk(report.step, known.failure, known.is_written and report.step >= known.step)
     elif _completes(incomplete, report):
         now = Disk(report.step, is_written=True)
+        for name in disks.keys() - of_ranks(disks).keys():
+            del disks[name]
     else:
         return False
     disks.pop(report.directory, None)
@@ -114,6 +121,23 @@ def take_report(disks: Disks, trainings: Trainings, incomplete: Incomplete, repo
     if len(disks) > DIRECTORIES_KEPT:
         del disks[min(disks, key=lambda name: bool(disks[name].failure))]
     return now != before
+
+
+def take_found(disks: Disks, found: FoundStates) -> None:
+    """Adds what the job's command has found. It may arrive late, and the ranks' reports take precedence."""
+    if any(disk.is_written for disk in disks.values()):
+        return
+    reported = dict(disks)
+    disks.clear()
+    for save in found.found_saves:
+        if save.directory not in reported:
+            disks[save.directory] = Disk(save.step, is_of_command=True, is_resumed=found.is_resumed)
+    disks.update(reported)
+
+
+def of_ranks(disks: Disks) -> Disks:
+    """Returns the directories that the job's ranks have reported."""
+    return {name: disk for name, disk in disks.items() if not disk.is_of_command}
 
 
 def _completes(incomplete: Incomplete, report: SaveReport) -> bool:
@@ -167,6 +191,8 @@ def saving(disks: Disks, trainings: Trainings, since: int = 0) -> SavingStep | N
 
 def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> list[Note]:
     """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume."""
+    if has_succeeded:
+        disks = of_ranks(disks)
     saved = {name for name, disk in disks.items() if disk.step >= 0}
     if has_succeeded and not saved and (disks or trainings):
         return [Note("", NO_KEPT_STATE)]
@@ -184,7 +210,8 @@ def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succe
     if own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
         lines.append(Note("no finished step is lost"))
     if saved and not has_succeeded:
-        lines.append(GOES_ON if own else Note("", RESUME_IF_LOADED))
+        is_resumed = own or any(disk.is_resumed for disk in disks.values())
+        lines.append(GOES_ON if is_resumed else Note("", RESUME_IF_LOADED))
     return lines
 
 

@@ -51,6 +51,7 @@ NEW = {
     *("JobStatus.protection", "JobStatus.slowness", "JobStatus.still_for"),
     *("JobStatus.restarted_because", "JobStatus.is_command", "Stamps.step", "Stamps.pause"),
     *("Incident.ended_generation", "Incident.last_step", "Incident.last_step_date", "Incident.longest_pause"),
+    *("FollowJob.found", "FoundStates", "SaveReport"),
     *("ReportRequest", "Report", "JobTime", "FaultCost"),
     *("CoordinatorStatus.heads", "HeadStatus"),
     *("SubmitJob.resume", "SubmitJob.books", "SubmitJob.host", "OpenShards.inputs"),
