@@ -155,6 +155,12 @@ class _Connection:
         self.socket.close()
 
 
+def prepare_access(url: str) -> None:
+    """Starts the transfer process of a bucket with the present environment variables, and does not wait for it."""
+    if bucket_of(url) not in _helpers:
+        _start_helper(bucket_of(url))
+
+
 def _start_helper(bucket: str) -> socket.socket:
     """Starts a bucket's transfer process and returns a socket connected to its stdin.
 

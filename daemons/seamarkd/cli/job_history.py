@@ -11,6 +11,7 @@ import re
 
 import msgspec
 
+from seamark._auto.record import names
 from seamark._objects.locations import any_store
 from seamark._objects.mount import Mount
 from seamark._objects.store import ObjectStore
@@ -38,6 +39,7 @@ class PastJob(msgspec.Struct):
         checks: the latest verdicts on the job's resumes, and its first difference.
         continues_from: the step at which the job has resumed the state of an earlier one; 0 if it has not.
         protected_step: its last step under ``--auto-resume`` or ``track``; 0 if there is none, or it is not known.
+        arguments: those of its script; None if they may have a secret, or can't be stored.
     """
 
     run: str
@@ -55,6 +57,7 @@ class PastJob(msgspec.Struct):
     checks: list[ResumeCheck] = []
     continues_from: int = 0
     protected_step: int = 0
+    arguments: list[str] | None = None
 
     def summary(self, *, is_last: bool) -> str:
         """Describes where and when the job ran, and how it ended."""
@@ -63,6 +66,11 @@ class PastJob(msgspec.Struct):
         outcome = (self.result or end).replace("cancelled: stopped: ", "stopped: ")
         outcome = f"preempted, {outcome}" if self.is_preempted else outcome
         return f"on {self.host} from {date_and_time(self.began, seconds=True)}, {outcome}"
+
+
+def run_id(identity: str, location: str) -> str:
+    """Returns ``PastJob.run`` for the run called ``identity`` in a checkpoint directory or a working directory."""
+    return f"{names.checksum((identity, location)):08x}"
 
 
 def on_this_host() -> ObjectStore:

@@ -112,7 +112,7 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
     with job(tmp_path / "second", source, "--env", "SEAMARK_OUTAGE_TIMEOUT=5") as run:
         assert run.finish() == 1
         assert "To wait longer for an outage, raise SEAMARK_OUTAGE_TIMEOUT" in run.text()
-        assert "the state of an earlier job stays in" in run.text()
+        assert "the newest saved state is step" in run.text()
         assert "There is no snapshot" not in run.text()
     with job(tmp_path / "third", source) as run:
         wait_for_pause(run, 4)

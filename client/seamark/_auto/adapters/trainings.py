@@ -324,7 +324,7 @@ class RecordedTraining(TrainerRecord):
             with contextlib.suppress(OSError):
                 if not script.saved:
                     _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
-                _name_unused(directory.unused_states(script.directory, self._record))
+                _name_unused(directory.unused_states(script.directory, [script.record.program], script.record.roots))
 
     def _of_trainer(self, of_run: str, number: int, name: str, chosen: str) -> str:
         """Returns the directory for a trainer's state. ``chosen`` is the one that the user has named, if any."""

@@ -12,7 +12,8 @@ import fcntl
 import itertools
 import os
 import shutil
-from collections.abc import Iterator
+import struct
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from seamark._auto.record import finished, pieces, stored_records
@@ -29,6 +30,8 @@ from seamark._objects.store import abort_after
 from seamark._worker.connection.notices import some, tell_user
 
 LOCK = "lock"
+FLOCK = struct.Struct("hhqqi4x")
+"""Linux's ``struct flock``: the type, whence, the start, the length and a pid."""
 MOST_NEIGHBOURS = 50
 
 _locks: dict[str, int] = {}
@@ -60,12 +63,8 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
     if old_name != name and any(each.identity != identity for each in only(TrainingStarted, found.get(old_name, []))):
         del found[old_name]
 
-    def has_other_variables(path: str) -> bool:
-        known = [each.fingerprint for each in only(TrainingStarted, found[path]) if each.fingerprint]
-        return bool(known) and sources.variables(known[-1]) != known[-1].variables
-
     own = [path for path, events in found.items() if any(event.job == record.job for event in events)]
-    for path in own or sorted(found, key=has_other_variables):
+    for path in own or sorted(found, key=lambda path: has_other_variables(found[path], sources)):
         with locking(path, record.job) as is_free:
             # To start again, users remove the trainer's output directory.
             trainings = only(TrainingStarted, found[path])
@@ -79,12 +78,18 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
                 discard(path, record)
         if is_free or own:
             return path
-        if not has_other_variables(path) and _has_fixed_output(found[path]):
+        if not has_other_variables(found[path], sources) and _has_fixed_output(found[path]):
             raise RestartAbort(
                 f"a running job with the same command saves its training in {path}: end that job, or give this one "
                 "its own output directory and --checkpoint-dir"
             )
     return ""
+
+
+def has_other_variables(events: list[Event], sources: Sources) -> bool:
+    """Whether the run with these events had other values of the environment variables that its script names."""
+    known = [each.fingerprint for each in only(TrainingStarted, events) if each.fingerprint]
+    return bool(known) and sources.variables(known[-1]) != known[-1].variables
 
 
 def in_store(name: str, continued: str) -> str:
@@ -193,8 +198,10 @@ def delete(path: str) -> None:
 
 def is_in_use(path: str) -> bool:
     """Whether a running job has locked a run's directory. Object storage has no locks."""
-    with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
-        return not _is_unlocked(file.fileno(), 1, 0)
+    with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "rb") as file:
+        # Taking the lock even for a moment could make a starting job leave its run to this process.
+        answer = fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 1, 0, 0))
+        return bool(FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
     return False
 
 
@@ -246,21 +253,17 @@ def saved_at(path: str) -> float:
     return 0.0
 
 
-def unused_states(own: str, record: RunRecord) -> Iterator[str]:
-    """Yields the sibling directories of ``own`` that hold a state of the same script and that no running job uses."""
+def unused_states(own: str, programs: Collection[str], roots: Mapping[str, str]) -> Iterator[str]:
+    """Yields the sibling directories of ``own`` that hold a state of ``programs``, and that no running job uses."""
     parent, folders = os.path.dirname(own), []
     with contextlib.suppress(OSError):
         folders = any_store(parent, 0).listing().folders
     others = (path for name in folders if name.startswith(f"{DIRECTORY}-") and (path := f"{parent}/{name}") != own)
     for path in itertools.islice(others, MOST_NEIGHBOURS):
         trainings = only(TrainingStarted, _events_in(path, tolerates=True))
-        states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
-        if any(map(saved_at, states)) and not finished.is_finished(path):
-            if store_at(path):
-                yield path
-            with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                yield path
+        states = {absolute(each.directory, roots) for each in trainings if each.program in programs}
+        if any(map(saved_at, states)) and not finished.is_finished(path) and not is_in_use(path):
+            yield path
 
 
 def _events_in(path: str, *, tolerates: bool) -> list[Event]:

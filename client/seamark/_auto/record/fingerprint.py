@@ -103,10 +103,10 @@ class Sources:
     Create it before the script changes its environment.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self.checksums: dict[str, int] = {}
         self.mentions: set[int] = set()
-        self._environ, self._named = dict(os.environ), set[str]()
+        self._environ, self._named = dict(environ), set[str]()
 
     def add(self, name: str, content: bytes) -> None:
         """Records a file's checksum as soon as it is read, because the user may later edit it for the next job."""

@@ -31,11 +31,12 @@ from seamark._base.environment import (
     DrillStage,
 )
 from seamark._base.job_settings import JOB_SECRET, SECRET
-from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
+from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.changes import change_variables
+from seamarkd.cli.run.earlier_states import EarlierStates
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
 from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
@@ -324,6 +325,8 @@ def run(
         connect = None if settings is None or common else _connector(settings)
         return RankOutput(RankLogs(own.name, Path(own.log_dir), connect, spools), shown)
 
+    earlier_states = EarlierStates(spec, is_launcher=settings is None)
+
     def follow(
         coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "", spools: LogSpools | None = None
     ) -> int:
@@ -336,9 +339,17 @@ def run(
             is_launcher=settings is None,
         )
         with JobRecorder(spec, connect, follower):
+            record = follower.on_status
+
+            def on_status(status: JobStatus) -> None:
+                earlier_states.pass_on(coordinator)
+                record(status)
+
+            follower.on_status = on_status
             return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
     if settings is not None:
+        earlier_states.start()
         with _connector(settings)() as coordinator:
             return follow(
                 coordinator, _connector(settings), f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
@@ -359,6 +370,7 @@ def run(
         has_directory = checkpoint_dir or variables.get(CHECKPOINT_DIR)
         if AUTO_RESUME in variables and not has_directory and not host.rendezvous.under_srun:
             click.echo(NO_CHECKPOINT_DIR, err=True)
+    earlier_states.start()
     with (
         spooling() as spools,
         Standalone(home, spec, agent, host, spools) as embedded,

@@ -15,6 +15,7 @@ from seamark.protocol.messages import FollowJob, Incidents, IncidentsRequest, Jo
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.run.follower import Follower
+from seamarkd.cli.run.next_command import storable_arguments
 from seamarkd.common.jobs import ENDED
 from seamarkd.errors import StateError
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
@@ -57,7 +58,7 @@ class JobRecorder:
     @property
     def _run(self) -> str:
         spec = self._spec
-        return f"{names.checksum((names.identity_of(spec.argv, spec.env), self._location or spec.cwd)):08x}"
+        return job_history.run_id(names.identity_of(spec.argv, spec.env), self._location or spec.cwd)
 
     def _earlier_jobs(self) -> list[PastJob]:
         with contextlib.suppress(*FAILURES):
@@ -113,6 +114,7 @@ class JobRecorder:
             checks=incidents.checks,
             continues_from=status.checks.continues_from if status.checks else 0,
             protected_step=status.step if status.tracked else 0,
+            arguments=storable_arguments(self._spec.argv),
         )
 
     def _write(self, job: PastJob | None) -> None:

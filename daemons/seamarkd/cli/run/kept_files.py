@@ -79,14 +79,14 @@ def finished_run(argv: Sequence[str], env: Mapping[str, str], checkpoint_dir: st
     identity = names.identity_of(argv, env)
     try:
         # The script's keys may be among the variables of --env.
-        with _environment(credentials.variables_in(env)):
+        with environment_with(credentials.variables_in(env)):
             place = finished.latest(name := f"{location}/{identity}")
             if not place or directory.saved_at(finished.current(name)):
                 return ""
             if COMMAND in env:
                 # A shell script may do more than its first training.
                 history = job_history.beside_checkpoints(location) if given else job_history.on_this_host()
-                jobs = job_history.read(history, f"{names.checksum((identity, given or os.getcwd())):08x}")
+                jobs = job_history.read(history, job_history.run_id(identity, given or os.getcwd()))
                 return urls.relative(place) if any(job.has_finished_run for job in jobs) else ""
     except OSError as error:
         code = UNREACHABLE if is_unreachable(error) else ABORTED
@@ -95,7 +95,8 @@ def finished_run(argv: Sequence[str], env: Mapping[str, str], checkpoint_dir: st
 
 
 @contextlib.contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+def environment_with(variables: Mapping[str, str]) -> Iterator[None]:
+    """Adds variables to the environment of this process for the length of the block."""
     before = dict(os.environ)
     os.environ.update(variables)
     try:

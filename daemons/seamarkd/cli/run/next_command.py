@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.passwords import without_passwords
+from seamark._base.shell import shell_command
 
 LONGEST_COMMAND = 1_000
-MAY_BE_SECRET = re.compile(rf"--env\b(?![ =]'?{LEAVE_OUT}=)|(token|key|secret|password)[ =]", re.IGNORECASE)
+MAY_BE_SECRET = re.compile(rf"--env\b(?![ =](\$?')?{LEAVE_OUT}=)|(token|key|secret|password)[ =]", re.IGNORECASE)
 ONCE = ("--from-scratch", "--drill")
 """The flags that would delete the state, or bring back the failure after a restore."""
 BATCH_OPTION = re.compile(r"((per_(device|gpu)|device|micro|train)_)*(batch(_?size)?|bs)")
@@ -25,8 +25,18 @@ def command_line(argv: Sequence[str]) -> str:
     Returns an empty string if the command is too long, or if it may contain a secret, since the output is often logged.
     """
     program = os.path.basename(argv[0])
-    text = shlex.join(["seamark" if program.endswith(".py") else program, *argv[1:]])
+    text = shell_command(["seamark" if program.endswith(".py") else program, *argv[1:]])
     return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
+
+
+def storable_arguments(argv: Sequence[str]) -> list[str] | None:
+    """Returns the arguments in a job's ``argv`` for its history; None if they may have a secret, or are no text."""
+    arguments = list(argv[1:])
+    try:
+        "".join(arguments).encode()
+    except UnicodeEncodeError:
+        return None
+    return arguments if command_line(["seamark", *arguments]) else None
 
 
 def with_options(argv: Sequence[str], script_words: int, options: Sequence[str]) -> list[str]:
