@@ -83,14 +83,16 @@ class Machine(contextlib.ExitStack):
     With ``every=None``, the job has the default settings.
     """
 
-    def __init__(self, location, *options, script=(SCRIPT,), ranks=2, every="1", pod=None, prefix=()):
+    def __init__(
+        self, location, *options, script=(SCRIPT,), ranks=2, every="1", pod=None, prefix=(), mode=("--auto-resume",)
+    ):
         super().__init__()
         self.home = home = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="seamark-")))
         (home / "hold").touch()
         self.env = os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME", "TMPDIR"], str(home))
         self.env |= {"HOLD": str(home / "hold")} | ({"SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT} if every else {})
         self.env |= {"XDG_CONFIG_HOME": str(home), **(pod or {"PET_STANDALONE": "1"})}
-        self.command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", "--auto-resume", *options]
+        self.command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", *mode, *options]
         self.command += ["--checkpoint-dir", location, *script]
         self.start()
         self.callback(self._vanish)

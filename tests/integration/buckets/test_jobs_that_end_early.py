@@ -56,6 +56,19 @@ def test_a_job_that_is_stopped_in_its_setup_names_the_step_in_a_bucket(s3, bucke
         assert f"not known whether {bucket} has a checkpoint" in machine.text.splitlines()[-1]
 
 
+def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
+    loop = "run = seamark.track(os.environ['SEAMARK_CHECKPOINT_DIR'], model=model, optimizer=optimizer)\n"
+    (script := tmp_path / "train.py").write_text(f"{SCRIPT}import seamark\n{loop}{LOOP.replace('range', 'run.steps')}")
+    location = str(tmp_path / "saves")
+    with Machine(location, script=(script,), ranks=1, every=None, mode=()) as machine:
+        machine.train(3)
+        machine.preempt()
+    with Machine(location, *SLOW_SETUP, script=(script,), ranks=1, every=None, mode=()) as machine:
+        machine.wait(lambda: "job train-" in machine.text)
+        machine.preempt()
+        assert f"the newest saved state is step {saved_steps(location)[-1].step} in {location}\n" in machine.text
+
+
 @pytest.mark.parametrize("which", ["as it was", "with this job's arguments"])
 def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, script, which):
     location = str(tmp_path / "the saves")
