@@ -22,6 +22,7 @@ import msgspec
 
 from seamark._base import files
 from seamark._base.environment import SECURITY_KEYS
+from seamark._base.shell import shell_word
 from seamark.protocol.authority import KeyRole, Receiver, Refusal, refusal
 from seamark.protocol.messages import Message
 
@@ -234,7 +235,9 @@ def _role(path: Path) -> str:
 
 
 def _made_by(role: KeyRole, name: str) -> str:
-    return "init" if role == "daemon" else f"add {name or role}" + (f" --role {role}" if role != "node" else "")
+    if role == "daemon":
+        return "init"
+    return f"add {shell_word(name or role)}" + (f" --role {role}" if role != "node" else "")
 
 
 def _check_private(path: Path) -> None:

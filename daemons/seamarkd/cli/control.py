@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from seamark._base.shell import seamark_command
 from seamark.protocol.legacy import FIRST, takes_new_fields
 from seamark.protocol.messages import (
     RANKS,
@@ -91,7 +92,7 @@ def fail(job: str, member: str, group: str, config: Path | None) -> int:
             f"no answer from the lighthouse at {address} within {INJECT_TIMEOUT:g} s: seamark events shows whether the "
             "failure was reported"
         ) from None
-    click.echo(f"published the failure of {name}: seamark events {job}")
+    click.echo(f"published the failure of {name}: {seamark_command('events', job)}")
     return 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from seamark._base.shell import shell_word
 from seamark.protocol.authority import KEY_ROLES, KeyRole
 from seamark.protocol.keys import KEY, NAME, REVOKED, AllowList, Key, KeysError, check_directory, read, revoke, write
 from seamark.protocol.sockets import new_pair
@@ -121,7 +123,9 @@ def init(settings: Settings, directory: Path) -> int:
     for role, name in (("operator", "operator"), ("client", "client"), ("node", settings.node)):
         _make(directory, role, name)  # type: ignore[arg-type]
     if settings.keys_directory != directory:
-        click.echo(f'next, set [security] keys = "{directory}" in seamark.toml, or SEAMARK_SECURITY_KEYS={directory}')
+        # A string of JSON is also one of TOML.
+        setting = f"[security] keys = {json.dumps(str(directory), ensure_ascii=False)}"
+        click.echo(f"next, set {setting} in seamark.toml, or SEAMARK_SECURITY_KEYS={shell_word(directory)}")
     click.echo(READABLE)
     return 0
 

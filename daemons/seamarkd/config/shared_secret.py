@@ -14,6 +14,7 @@ from zmq.utils import z85
 
 from seamark._base import files
 from seamark._base.job_settings import INSECURE, SECRET, SECRET_FILE
+from seamark._base.shell import shell_word
 from seamark._base.text_files import EncodingError, read_text
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.keys import Key
@@ -71,7 +72,7 @@ def _prepare_default(path: Path, *, create: bool) -> None:
             files.write(path, f"{secrets.token_hex(32)}\n".encode(), mode=files.PRIVATE, replace=False)
     # A named file is not checked, because Kubernetes mounts secrets with mode 644.
     if path.stat().st_mode & 0o077:
-        raise SettingsError([f"{path}: other users can read this secret: chmod 600 {path}"])
+        raise SettingsError([f"{path}: other users can read this secret: chmod 600 {shell_word(path)}"])
 
 
 def _checked(text: str, source: str) -> str:

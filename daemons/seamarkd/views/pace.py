@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from seamark._base.shell import seamark_command
 from seamark.protocol.messages import Slowness
 from seamarkd.views.text import date_and_time
 
@@ -32,7 +33,7 @@ def describe_slowness(found: Slowness) -> str:
         f"step{before}, while the others compute for {step_time(found.others_compute)}"
     )
     if found.host_is_suspect:
-        parts.append(f"its host may be the cause: seamark drain {found.node} moves the job")
+        parts.append(f"its host may be the cause: {seamark_command('drain', found.node)} moves the job")
     elif not found.usually_computes:
         parts.append("uneven batches or pipeline stages are the usual cause")
     return "; ".join(parts)

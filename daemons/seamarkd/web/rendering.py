@@ -10,6 +10,7 @@ from urllib.parse import quote
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
+from seamark._base.shell import seamark_command
 from seamarkd.common.counts import counted
 
 _REGION = re.compile(r"<!--(\w+)-->\s*(.*?)\s*<!--/-->", re.DOTALL)
@@ -51,6 +52,7 @@ ENVIRONMENT = Environment(
     lstrip_blocks=True,
 )
 ENVIRONMENT.filters |= {"when": date_time, "day_time": day_time, "hours": _hours, "counted": counted, "path": _path}
+ENVIRONMENT.globals["seamark_command"] = seamark_command
 ENVIRONMENT.globals["zone"] = lambda: time.strftime("%Z")
 
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from seamark._base.files import PRIVATE, write
+from seamark._base.shell import shell_word
 from seamarkd.errors import StateError
 
 NAME = "web.token"
@@ -25,7 +26,7 @@ def read_token(state: Path) -> str:
         if not path.exists():
             _make(path)
         if path.stat().st_mode & 0o077:
-            raise StateError(f"{path}: is open to others: chmod 600 {path}")
+            raise StateError(f"{path}: is open to others: chmod 600 {shell_word(path)}")
         token = path.read_text().strip()
     except (OSError, UnicodeDecodeError) as error:
         raise StateError(f"{path}: can't be used: {error}") from None

@@ -33,7 +33,6 @@ import functools
 import itertools
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType
@@ -57,6 +56,7 @@ from seamark._base import urls
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
+from seamark._base.shell import shell_word
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable
 from seamark._engine.lifecycle import Lifecycle, LoopRecord
@@ -395,7 +395,7 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     also = "" if os.path.basename(directory) == DIRECTORY else "keep the script's arguments the same, and "
     return (
         "the trainer's output directory has a date in its name. If a later run gets another directory, it starts at "
-        f"step 0. To continue this run, {also}start the later one with --env {TRAINER_DIR}={shlex.quote(output)}"
+        f"step 0. To continue this run, {also}start the later one with --env {TRAINER_DIR}={shell_word(output)}"
     )
 
 

@@ -10,7 +10,6 @@ import ast
 import contextlib
 import functools
 import linecache
-import shlex
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -21,6 +20,7 @@ import torch
 
 from seamark._base.free_memory import free_bytes
 from seamark._base.job_settings import LEAVE_OUT
+from seamark._base.shell import shell_word
 from seamark._worker.connection.notices import tell_user
 
 LEAST_BYTES = 32 << 20
@@ -85,7 +85,7 @@ class Growth:
         tell_user(
             f"{name} keeps growing, and at this rate it fills the host's memory within a day. A resume restores it, "
             "so a restart won't free that memory. Clear it in the script, or keep it out of snapshots with "
-            f"{LEAVE_OUT}={shlex.quote(name)}"
+            f"{LEAVE_OUT}={shell_word(name)}"
         )
 
 

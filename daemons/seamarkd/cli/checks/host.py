@@ -20,6 +20,7 @@ from pathlib import Path
 import psutil
 import zmq
 
+from seamark._base.shell import shell_word
 from seamark._base.system_calls import why_unsupported
 from seamark._torch.nccl import why_too_old
 from seamarkd.agent.health import Finding, nvidia_devices, probe
@@ -72,10 +73,14 @@ def directory_check(name: str, path: Path, mode: int, writable: bool, kind: str)
     where = f"{name} directory {path}"
     if not writable:
         return Check(
-            "problem", f"{where}: not writable", f"chmod u+wx {path}, or set paths.{name} to another directory"
+            "problem",
+            f"{where}: not writable",
+            f"chmod u+wx {shell_word(path)}, or set paths.{name} to another directory",
         )
     if stat.S_IMODE(mode) & 0o077:
-        return Check("problem", f"{where}: open to other users (mode {stat.S_IMODE(mode):o})", f"chmod 700 {path}")
+        return Check(
+            "problem", f"{where}: open to other users (mode {stat.S_IMODE(mode):o})", f"chmod 700 {shell_word(path)}"
+        )
     if name == "state" and kind.startswith(NETWORK_FILES):
         return Check(
             "problem",
@@ -191,7 +196,7 @@ def nccl_of_torch(gpus: Gpus) -> str:
 
 def package_check(name: str, installed: str | None, oldest: tuple[int, ...]) -> Check:
     """Whether a package is installed in a version that Seamark supports."""
-    advice = f"{sys.executable} -m pip install '{name}>={'.'.join(map(str, oldest))}'"
+    advice = f"{shell_word(sys.executable)} -m pip install '{name}>={'.'.join(map(str, oldest))}'"
     if installed is None:
         return Check("problem", f"{name}: not installed for {sys.executable}", advice)
     if numbers(installed) < oldest:
@@ -210,7 +215,7 @@ def supervisor() -> Check:
     found = str(beside) if os.access(beside, os.X_OK) else shutil.which("supervisord")
     if found:
         return Check("ok", f"supervisord: {found}")
-    return Check("problem", "supervisord: not found", f"{sys.executable} -m pip install supervisor")
+    return Check("problem", "supervisord: not found", f"{shell_word(sys.executable)} -m pip install supervisor")
 
 
 def health(settings: Settings) -> list[Check]:
@@ -228,7 +233,7 @@ def health(settings: Settings) -> list[Check]:
         for finding in asyncio.run(probe(checks, directories, settings.agent.health_timeout))
     ]
     if nvidia_devices() and importlib.util.find_spec("pynvml") is None:
-        cure = f"{sys.executable} -m pip install nvidia-ml-py"
+        cure = f"{shell_word(sys.executable)} -m pip install nvidia-ml-py"
         found.append(Check("warning", "health check gpu: can't query the driver for memory and NVLink errors", cure))
     return found
 

@@ -31,6 +31,7 @@ from seamark._base.environment import (
     DrillStage,
 )
 from seamark._base.job_settings import JOB_SECRET, SECRET
+from seamark._base.shell import seamark_command, shell_word
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.options import config_option
@@ -71,7 +72,7 @@ NO_CHECKPOINT_DIR = (
     "seamark: without --checkpoint-dir, checkpoints go to the master's working or output directory. Unless all hosts "
     "share it and it outlives them, a replaced master starts from step 0: name a bucket or a shared directory"
 )
-ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; seamark logs -f {} prints all"
+ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; {} prints all"
 
 
 @click.command(context_settings={"allow_interspersed_args": False, "token_normalize_func": full_name})
@@ -303,7 +304,7 @@ def run(
         independent=independent,
     )
     resume_mode: Resume = "" if resume is None else "always" if resume else "never"
-    name_option = "" if name or common or copies or standalone else f"--name {job}"
+    name_option = "" if name or common or copies or standalone else f"--name {shell_word(job)}"
     resume_option = "" if resume_mode == "always" or (independent and not resume_mode) else "--resume"
     continue_options = " ".join(option for option in (name_option, resume_option) if option)
     ignored = [option for option in given.ignored if not (cluster and option in RendezvousOptions.__struct_fields__)]
@@ -314,7 +315,7 @@ def run(
     if separate and (given.no_python or is_command):
         click.echo(ONE_STREAM.format("a command" if is_command else "--no-python"), err=True)
     if common and not quiet:
-        click.echo(ONLY_THIS_HOST.format(job), err=True)
+        click.echo(ONLY_THIS_HOST.format(seamark_command("logs -f", job)), err=True)
 
     def output_of(own: JobSpec, spools: LogSpools | None) -> RankOutput | None:
         if quiet:

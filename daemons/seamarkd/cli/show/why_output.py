@@ -6,6 +6,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from seamark._base.shell import seamark_command
 from seamark._base.shortening import WHOLE_LIST
 from seamark.protocol.messages import DIFFERS, Failure, Incident, ResumeCheck, ShardDecision
 from seamarkd.cli.job_history import PastJob
@@ -35,7 +36,8 @@ def show_decisions(console: Console, target: Target, decisions: list[ShardDecisi
     failures = "1 failure" if len(decisions) == 1 else f"{len(decisions)} failures, oldest first"
     console.print(f"[bold]shards[/]: {failures}", highlight=False)
     if len(shown) < len(decisions):
-        console.print(styled(f"  the last {len(shown)} of {len(decisions)}; seamark why {target.job} --json has all"))
+        command = seamark_command("why", target.job, "--json")
+        console.print(styled(f"  the last {len(shown)} of {len(decisions)}; {command} has all"), soft_wrap=True)
     table = Table(box=None, padding=(0, 1, 0, 2))
     for name in ("when", "shard", "failed on", "decision and reason"):
         table.add_column(name, no_wrap=name in ("when", "shard"), overflow="fold")
@@ -82,8 +84,8 @@ def show_incidents(
     console.print(styled((job, "bold"), f" {history.summary}; {times}"))
     shown = incidents[-INCIDENTS_SHOWN:]
     if len(shown) < len(incidents):
-        others = f"--incident N shows an older one, seamark why {job} --json has all"
-        console.print(styled(f"the last {len(shown)} of {len(incidents)}; {others}"))
+        others = f"--incident N shows an older one, {seamark_command('why', job, '--json')} has all"
+        console.print(styled(f"the last {len(shown)} of {len(incidents)}; {others}"), soft_wrap=True)
     numbers = {incident.number for incident in shown}
     for check in history.checks:
         # A difference stays visible when its incident is left out.

@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+from seamark._base.shell import shell_word
 from seamark.protocol.default_addresses import SESSION_DIRECTORIES
 from seamarkd.cli.suite.programs import conf_directory
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
@@ -66,7 +67,7 @@ class BootService:
         return [
             f"installed: {self.unit}",
             "this host will not rejoin the cluster after a reboot until you run this on it: "
-            f"loginctl enable-linger {_user_name()}",
+            f"loginctl enable-linger {shell_word(_user_name())}",
         ]
 
     def start(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from seamark._base.shell import seamark_command
 from seamark.protocol.messages import (
     Acknowledged,
     DecisionsRequest,
@@ -242,7 +243,7 @@ class Inventory:
         notice = ""
         if job.left_alone:
             sentence = f"runs without the coordinator, which was restored from a copy: {job.left_alone}"
-            notice = f"{sentence}. No rank is replaced after a fault. To end it: seamark cancel {name}"
+            notice = f"{sentence}. No rank is replaced after a fault. To end it: {seamark_command('cancel', name)}"
         return JobStatus(
             request=request,
             job=name,

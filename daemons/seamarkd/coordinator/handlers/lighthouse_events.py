@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from seamark._base.shell import seamark_command
 from seamark._base.shortening import without_full_stop
 from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
@@ -325,7 +326,7 @@ class LighthouseEvents:
         ):
             job.notice = (
                 f"the same fault keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
-                f"end the job with seamark cancel {job.spec.name}, or use RetryController(max_iterations=N)"
+                f"end the job with {seamark_command('cancel', job.spec.name)}, or use RetryController(max_iterations=N)"
             )
 
     def _waiting(self, now: float, beat: EventBeat) -> list[Effect]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Callable
 from contextlib import suppress
 
 from seamark._base.environment import COMMAND, LEAVE_SLOW_HOSTS
 from seamark._base.passwords import without_secrets
+from seamark._base.shell import shell_command
 from seamark.protocol.messages import JobProgress, Pace, PaceRequest
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
@@ -71,7 +71,7 @@ class Paces:
         pace, spec = job.pace, job.spec
         # The module before a command is Seamark's own, which starts it.
         words = spec.argv[1:] if COMMAND in spec.env else ["-m", *spec.argv] if spec.module else spec.argv
-        command = shlex.join(without_secrets(words))
+        command = shell_command(without_secrets(words))
         computes = {member: rank.compute.now for member, rank in pace.ranks.items() if rank.dates}
         answer = Pace(
             request.request,

@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from seamark._base.shell import shell_word
 from seamark._base.shortening import shortened
 from seamark.protocol.codec import MAX_BODY
 from seamark.protocol.interfaces import host_of
@@ -143,7 +144,7 @@ class UserRequests:
                     f"a job named {spec.name} is running, and its command differs from this one in {option}: give "
                     "another job another --rdzv-id or --name, and the same job the same command on each host",
                 )
-            follow = f"follow it with seamark run --attach {spec.name}"
+            follow = f"follow it with seamark run --attach {shell_word(spec.name)}"
             return (
                 "NAME_TAKEN",
                 f"a job named {spec.name} is running: {follow}, or give this one another name with --name",

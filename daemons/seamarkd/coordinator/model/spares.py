@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from seamark._base.job_settings import WARM_NODES
+from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
 from seamarkd.common.counts import counted
@@ -103,4 +104,4 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
     nowhere = f"{who} {'have' if several else 'has'} nowhere to go, because no other node has {slots}"
     if others >= job.spec.min_nodes:
         return f"{nowhere}: {fewer}"
-    return f"{nowhere}: the job is paused until one has, or until seamark undrain {node}"
+    return f"{nowhere}: the job is paused until one has, or until {seamark_command('undrain', node)}"

@@ -7,7 +7,6 @@ epochs above those of the old head, because agents ignore a daemon with a lower 
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import sqlite3
 import time
@@ -19,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.files import fsync
+from seamark._base.shell import shell_word
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.job import JobRecord
@@ -124,8 +124,8 @@ def _check_kind(copy: Path) -> None:
 
 def _refuse_other_jobs(path: Path) -> None:
     """Makes sure that no database or backup with jobs is here, and no other program's file."""
-    old = shlex.quote(str(path.parent / "old"))
-    where = f"move it away (mkdir -p {old} && mv {shlex.quote(str(path))}* {old}) and repeat this command"
+    old = shell_word(str(path.parent / "old"))
+    where = f"move it away (mkdir -p {old} && mv {shell_word(str(path))}* {old}) and repeat this command"
     for log in foreign_logs(path):
         raise DatabaseFileError(f"{log} is in the way, and is not Seamark's: {where}")
     for here in (path, *backup_paths(path)):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shlex
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
@@ -19,6 +18,7 @@ from typing import Self
 
 import psutil
 
+from seamark._base.shell import shell_word
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
@@ -112,7 +112,7 @@ class Database(Store):
         cure = ELSEWHERE
         if self._epoch_file.exists():
             # A coordinator has run here, so the file was Seamark's.
-            place = shlex.quote(str(self.path))
+            place = shell_word(str(self.path))
             first = "move it away and " if self.path.exists() else ""
             cure = f"put an intact one there; or, to start without its jobs, {first}echo empty > {place}"
         return f"{self.path} {why}, and there is no intact copy of it: {cure}"
