@@ -134,6 +134,8 @@ class JobStatus(Message, frozen=True):
     """The words that ``result`` suggests adding to the command."""
     last_lines: list[Note] = []
     """What an ended job has saved and lost, and how it goes on. ``saved`` has the same for older commands."""
+    awaits_master: bool = False
+    """The job stops only because its master leaves. The commands of the other hosts wait for a new master."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]
@@ -147,6 +149,7 @@ class StopJob(Message, frozen=True):
     ``no_save``: the newest snapshot is not saved. This also applies to a job that is ending already.
     ``interrupt``: the workers get SIGINT instead of SIGTERM.
     ``kill``: the workers get SIGKILL now. This also applies to a job that is ending already.
+    ``master_leaves``: the command that runs the job's daemons has got SIGTERM or a preemption notice.
     """
 
     type_id = 43
@@ -162,6 +165,7 @@ class StopJob(Message, frozen=True):
     kill: bool = False
     code: Short = ""
     """The job's ``JobStatus.end_code``."""
+    master_leaves: bool = False
 
 
 class SignalJob(Message, frozen=True):

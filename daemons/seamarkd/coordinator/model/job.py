@@ -354,6 +354,8 @@ class Job(Struct):
     """Submission ids of the runs that this one continues, the latest last."""
     commands: dict[str, str] = field(default_factory=dict)
     """By submission id: the host of a command, if the job's command is started on each host (``user_requests.py``)."""
+    awaits_master: bool = False
+    """See ``JobStatus.awaits_master``."""
     copying_since: float = -1.0
     """Since when the ended job waits for its last copy; negative if it does not."""
     copy_error: str = ""

@@ -76,6 +76,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         activity=activity.code,
         saving=_emergency_checkpoint(job),
         outcomes=dict(job.incidents.outcomes),
+        awaits_master=job.awaits_master,
         end_code=job.end_code if ended else "",
         end_options=job.end_options if ended else (),
         last_lines=closing,
