@@ -111,6 +111,11 @@ CTRL_C = _declare(
     "SEAMARK_CTRL_C", Choice(("interrupt", "terminate")), "interrupt",
     "What Ctrl-C sends to the ranks: SIGINT with `interrupt`, or SIGTERM with `terminate`.",
     "train/preemption.md#ctrl-c")
+MASTER_SIGTERM: JobSetting[str | None] = _declare(
+    "SEAMARK_MASTER_SIGTERM", Choice(("leave", "stop")), None,
+    "What SIGTERM or a preemption notice to the master's command does after the save. With `leave`, the other hosts "
+    "wait for a new master. With `stop`, their commands exit too.",
+    "guide/hosts.md#when-the-master-is-replaced", "`leave` in a Kubernetes pod, otherwise `stop`")
 KEPT_SAVES = _declare(
     "SEAMARK_KEPT_SAVES", Count("checkpoints", least=1), 3,
     "The number of checkpoints that `track`, `call.live` and `--auto-resume` keep, if the disk has room.",

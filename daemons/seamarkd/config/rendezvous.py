@@ -1,6 +1,6 @@
 """Determines the rendezvous of a multi-host job in which each host runs ``seamark run`` without a cluster.
 
-The rules are pure: they read torchrun's options and Slurm's variables, and open no socket.
+The rules are pure: they read torchrun's options and the schedulers' variables, and open no socket.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ give to their other jobs.
 """
 STATIC_PORT, C10D_PORT = 29_500, 29_400
 JOIN_TIMEOUT, LAST_CALL_TIMEOUT, SLURM_REJOIN_TIMEOUT = 900.0, 30.0, 60.0
+OF_EVERY_POD = "KUBERNETES_SERVICE_HOST"
+"""A variable that the kubelet gives to every container."""
 ENDPOINT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?")
 
 
@@ -54,6 +56,7 @@ class Rendezvous(Struct, frozen=True):
         is_timeout_given: whether the user has set these two timeouts.
         last_call_timeout: seconds that an elastic job waits for more hosts once it has the minimum.
         under_srun: Slurm replaces no single host, but requeues the whole job.
+        in_pod: the command runs in a Kubernetes pod, which is replaced by itself.
     """
 
     master: str
@@ -67,6 +70,7 @@ class Rendezvous(Struct, frozen=True):
     is_timeout_given: bool
     last_call_timeout: float
     under_srun: bool
+    in_pod: bool
 
     def addresses(self, host: str = "") -> tuple[str, str, str]:
         """Returns the addresses of the lighthouse, its events and the coordinator, by default on the master."""
@@ -129,6 +133,8 @@ def find_rendezvous(
         is_timeout_given=timeout in conf,
         last_call_timeout=_seconds(conf, "last_call_timeout", LAST_CALL_TIMEOUT),
         under_srun=under_srun,
+        # Slurm's nodes may be pods too, but then Slurm decides what is replaced.
+        in_pod=bool(environ.get(OF_EVERY_POD)) and not under_srun,
     )
 
 

@@ -2,12 +2,12 @@
 
 The master's command runs the daemons and submits the job, as with ``--standalone``. Each other command waits for it,
 starts an agent, and follows the job. If a new master appears, the command saves the snapshots that its host has in
-memory and joins the new master's job, which resumes from that checkpoint.
+memory and joins the new master's job, which resumes from that checkpoint. A master that is preempted stops the
+job first, and its last status says whether the other commands wait for its successor.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import itertools
 import logging
@@ -20,7 +20,6 @@ import time
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -28,7 +27,7 @@ from msgspec.structs import replace
 from seamark.protocol import interfaces
 from seamark.protocol.messages import CoordinatorStatus, JobSpec, StatusRequest
 from seamarkd.agent.host.log_spool import LogSpools, spooling
-from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, NameTaken, NewMaster
+from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, Master, NameTaken, NewMaster
 from seamarkd.cli.run.rank_output import RankOutput
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import job_directory
@@ -45,13 +44,6 @@ from seamarkd.standalone import JobHost
 
 SHORTEST_PAUSE, LONGEST_PAUSE, QUIET_FOR = 0.1, 1.0, 3.0
 """The min and max seconds between attempts to reach the master, and the seconds before a waiting message is printed."""
-
-
-class Master(NamedTuple):
-    """Identifies one incarnation of the master's daemons, and the job that they run."""
-
-    incarnation: str
-    job: str
 
 
 class JobCluster:
@@ -114,7 +106,12 @@ class JobCluster:
                     follower = JoinedFollower(
                         coordinator, master.job, printed, grace=grace, verbose=verbose, is_launcher=True
                     )
-                    return follower.take_part(own, home, settings, host, self._incarnation, spools)
+                    try:
+                        return follower.take_part(own, home, settings, host, self._find_master, spools)
+                    finally:
+                        # A follower that has ended ignores SIGTERM, but this command may go on to the next master.
+                        self._note_sigterm()
+                        self._is_terminated |= follower.is_leaving
             except LeftJob:
                 break
             except NameTaken as refusal:
@@ -154,12 +151,12 @@ class JobCluster:
             raise SettingsError([f"the master {name} refuses this host: it has another secret, or another job: {cure}"])
         return f"{self._coordinator} does not answer"
 
-    def _incarnation(self) -> str:
-        """Returns the incarnation of the master that answers now, or an empty string if none does."""
-        with contextlib.suppress(SettingsError):
-            if isinstance(found := self._ask_master(), Master):
-                return found.incarnation
-        return ""
+    def _find_master(self) -> Master | str:
+        """Like `_ask_master`, but a refusal is no error: another job may have got the address of the last master."""
+        try:
+            return self._ask_master()
+        except SettingsError:
+            return f"{self._coordinator} has another secret, or another job"
 
     def _is_master(self) -> bool:
         if self._rendezvous.is_master is not None:

@@ -75,8 +75,8 @@ class JobSignals:
         self._signals: dict[UserSignal, PendingSignal] = {}
         self._interrupted_at: float | None = None
         self._kill = self._no_save = False
-        self._asked = (False, False)
-        """The values of ``_kill`` and ``_no_save`` in the last request."""
+        self._asked = (False, False, False)
+        """The values of ``kill``, ``no_save`` and ``master_leaves`` in the last request."""
         self.interrupts = True
         """Whether Ctrl-C sends SIGINT. Otherwise it sends SIGTERM, and another one only skips the checkpoint."""
         self.save_timeout = SAVE_TIMEOUT.read_or_default(os.environ)
@@ -85,11 +85,18 @@ class JobSignals:
         """Whether the job is waiting for its emergency checkpoint, in which case a single Ctrl-C skips the wait."""
         self.terminated = False
         """Whether SIGTERM was received."""
+        self.runs_daemons = is_launcher
+        """Whether the job's lighthouse and coordinator end with this command."""
 
     @property
     def stopping(self) -> bool:
         """Whether the coordinator was asked to stop the job."""
         return self._stop_asked_at is not None
+
+    @property
+    def wants_stop(self) -> bool:
+        """Whether SIGTERM or a confirmed Ctrl-C was received."""
+        return self.terminated or self._interrupted_at is not None
 
     def received(self, now: float, signum: int) -> str:
         """Records a signal, and returns a message to print immediately or an empty string."""
@@ -176,11 +183,14 @@ class JobSignals:
 
     def _stop(self, now: float, *, older: bool) -> Request | None:
         before = self._stop_asked_at
-        wanted = self.terminated or self._interrupted_at is not None
         kill, no_save = self._kill, self._no_save
-        if not wanted or (before is not None and now < before + REPEAT_AFTER and (kill, no_save) == self._asked):
+        # Ctrl-C ends the commands of all hosts, also after SIGTERM.
+        leaves = self.runs_daemons and self._interrupted_at is None
+        asked = (kill, no_save, leaves)
+        if not self.wants_stop or (before is not None and now < before + REPEAT_AFTER and asked == self._asked):
             return None
-        self._stop_asked_at, self._asked = now, (kill, no_save)
+        self._stop_asked_at = now
+        self._asked = asked
         reason = SIGTERM if self.terminated else CTRL_C
         if older:
             return lambda n: StopJob(n, self._job, reason)
@@ -188,4 +198,4 @@ class JobSignals:
         # With this flag, the coordinator gives the ranks the job's own time to save.
         preempted = (self.terminated or interrupt) and self.grace is None
         grace = PREEMPTION_GRACE if preempted else self.grace or 0.0
-        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill)
+        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill, master_leaves=leaves)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from seamark.protocol.messages import JobSpec, JobStatus
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
@@ -17,12 +18,23 @@ from seamarkd.common.host_timeout import timeout_in
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.settings import AgentSettings
+from seamarkd.exit_codes import INTERRUPTED
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 
 if TYPE_CHECKING:
     from seamarkd.agent.host.log_spool import LogSpools
     from seamarkd.agent.host.preemption_notice import Notice
+
+LOOK_EVERY = 0.5
+"""Seconds between two looks for the successor of a master that has left."""
+
+
+class Master(NamedTuple):
+    """Identifies one incarnation of the master's daemons, and the job that they run."""
+
+    incarnation: str
+    job: str
 
 
 class LeftJob(Exception):
@@ -38,7 +50,18 @@ class NameTaken(Exception):
 
 
 class JoinedFollower(Follower):
-    """The `Follower` of a non-master host. SIGTERM removes only this host, but under srun it stops the whole job."""
+    """The `Follower` of a non-master host. SIGTERM removes only this host, but under srun it stops the whole job.
+
+    Attributes:
+        is_leaving: whether this host has got SIGTERM or a preemption notice, and must not join another master.
+    """
+
+    is_leaving = False
+    _is_between_masters = False
+    _is_interrupted = False
+    """Whether Ctrl-C was pressed between two masters."""
+    _no_successor = ""
+    """Why no master has followed the one that has left, once the time for that is over."""
 
     def take_part(
         self,
@@ -46,23 +69,31 @@ class JoinedFollower(Follower):
         home: Path,
         settings: AgentSettings,
         host: JobHost,
-        find_master: Callable[[], str],
+        find_master: Callable[[], Master | str],
         spools: LogSpools | None,
     ) -> int:
         """Joins the job and returns its exit code.
 
-        ``find_master`` returns the incarnation of the master that currently responds, or an empty string.
+        ``find_master`` returns the master that responds now, or the reason why there is none.
 
         Raises:
             LeftJob, NewMaster, NameTaken: this host stopped participating before the job ended.
-            UnreachableError: the master is lost, and was not replaced in time.
+            UnreachableError: the master is lost or has left, and was not replaced in time.
         """
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
         self._make_agent = partial(JoinedAgent, home, spec, settings, host, spools)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
-        self._is_leaving = self._has_snapshots = False
+        self._signals.runs_daemons = False
+        self._has_snapshots = False
         self._environment = spec.env
-        return self.run(spec, "", "", "", host.node)
+        code = self.run(spec, "", "", "", host.node)
+        if self._no_successor:
+            raise UnreachableError(
+                f"the master has left, and no new one has appeared within {host.rendezvous.rejoin_timeout:g} s: "
+                f"{self._no_successor}. Start the same command on every host to resume, or allow more time with "
+                "--rdzv-conf join_timeout=SECONDS"
+            )
+        return INTERRUPTED if self._is_interrupted else code
 
     def _follow(self, status: JobStatus) -> JobStatus:
         self._skip_earlier_notes(status)
@@ -73,7 +104,7 @@ class JoinedFollower(Follower):
                 status = super()._follow(status)
                 self._agent.farewell = ("the job has ended", 0.0)
         except (LeftJob, NewMaster, UnreachableError):
-            if not self._is_leaving and not self.was_terminated:
+            if not self.is_leaving and not self.was_terminated:
                 raise
             # The job may have ended while this host's ranks were saving.
             while message := self._coordinator.receive(0.0):
@@ -81,7 +112,37 @@ class JoinedFollower(Follower):
                     return message
             self._print(f"seamark: {self._host.node} has left the job; the same command joins it again")
             raise LeftJob from None
+        if status.awaits_master and not self._must_end:
+            self._wait_for_successor()
         return status
+
+    @property
+    def _must_end(self) -> bool:
+        return self.is_leaving or self._is_interrupted or self._signals.wants_stop
+
+    def _wait_for_successor(self) -> None:
+        """Raises `NewMaster` once the master that has left is replaced, and returns at a signal or the time limit.
+
+        The job has saved and ended. If this returns, the command's last lines are therefore those of that job.
+        """
+        self._is_between_masters = True
+        self._end_live_line()
+        limit = self._host.rendezvous.rejoin_timeout
+        deadline = time.monotonic() + limit
+        self._print(f"seamark: the master was preempted. This host waits up to {limit:g} s for a new one")
+        with self._watch_for_notice():
+            while not self._must_end:
+                found = self._find_master()
+                if self._is_successor(found) and not self._must_end:
+                    self._print("seamark: the master was replaced. This host joins the new one")
+                    raise NewMaster
+                if time.monotonic() > deadline:
+                    self._no_successor = str(found)
+                    return
+                time.sleep(LOOK_EVERY)
+
+    def _is_successor(self, found: Master | str) -> bool:
+        return isinstance(found, Master) and found.incarnation != self._host.incarnation
 
     def _skip_earlier_notes(self, status: JobStatus) -> None:
         """Leaves the notes from before this host has joined to the master's terminal: they may no longer be true."""
@@ -102,11 +163,11 @@ class JoinedFollower(Follower):
         is_silent = silence > FOLLOW_INTERVAL + 1.0
         if self._agent.refusal:
             raise NameTaken
-        if self._is_leaving:
+        if self.is_leaving:
             self._agent.farewell = None if is_silent else self._farewell
             raise LeftJob
         # The snapshots stay in memory while the master is silent, because a partition may heal.
-        if is_silent and self._find_master() not in ("", self._host.incarnation):
+        if is_silent and self._is_successor(self._find_master()):
             self._print(
                 "seamark: the master was replaced. This host saves what it has in memory, and joins the new one"
             )
@@ -119,8 +180,10 @@ class JoinedFollower(Follower):
             )
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
-        if signum == signal.SIGTERM and not self._host.rendezvous.under_srun:
-            self._is_leaving = True
+        if signum == signal.SIGTERM and (self._is_between_masters or not self._host.rendezvous.under_srun):
+            self.is_leaving = True
+        elif self._is_between_masters:
+            self._is_interrupted |= signum == signal.SIGINT
         else:
             super()._on_signal(signum, frame)
 

@@ -34,7 +34,9 @@ def until_notice(follow: Callable[[], int], source: str, address: str, job: str,
     def stop(notice: Notice) -> None:
         noticed.set()
         seconds = notice.grace if grace is None else max(grace, SHORTEST_GRACE)
-        request = partial(StopJob, job=job, reason=notice.why, grace=seconds, preempted=grace is None)
+        request = partial(
+            StopJob, job=job, reason=notice.why, grace=seconds, preempted=grace is None, master_leaves=True
+        )
         with DaemonClient(address) as coordinator:
             # The request is repeated, because the job may not have been submitted yet.
             while not ended.is_set():

@@ -218,9 +218,15 @@ class UserRequests:
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
         """Cancels a job.
 
-        A repeated request can only kill the workers or skip the emergency checkpoint, and does not extend the deadline.
+        A repeated request does not extend the deadline. It can only kill the workers, skip the emergency checkpoint, or
+        end the commands that would have waited for a new master.
         """
         ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
+        hosts = self._cluster.expected
+        if not request.master_leaves:
+            job.awaits_master = False
+        elif hosts is not None and not ends:
+            job.awaits_master = hosts.outlive_master(job.spec)
         code = request.code or coded_stop(request.reason)
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}", code=code)
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
@@ -293,7 +299,7 @@ def belongs_to(now: float, job: Job, request: SubmitJob) -> bool:
     """
     if not request.host or difference(job.spec, request.spec):
         return False
-    if job.state not in ENDED:
+    if job.state not in ENDED or job.awaits_master:
         return True
     hosts = set(job.commands.values())
     complete = len(hosts) >= job.spec.max_nodes

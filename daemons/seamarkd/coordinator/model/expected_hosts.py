@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 
+from seamark._base.job_settings import MASTER_SIGTERM
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
 from seamarkd.common.last_lines import TOO_FEW_HOSTS
@@ -42,6 +43,11 @@ class ExpectedHosts(Struct):
             f"{TOO_FEW_HOSTS} within {self._timeout(has_run):g} s: {self._who(spec, nodes)}. Read the output of the "
             "other hosts, or allow more time with --rdzv-conf join_timeout=SECONDS"
         )
+
+    def outlive_master(self, spec: JobSpec) -> bool:
+        """Returns whether the other hosts wait for a new master after this one was preempted."""
+        chosen = MASTER_SIGTERM.read_or_default(spec.env)
+        return self.rendezvous.in_pod if chosen is None else chosen == "leave"
 
     def _timeout(self, has_run: bool) -> float:
         return self.rendezvous.rejoin_timeout if has_run else self.rendezvous.join_timeout

@@ -1,64 +1,19 @@
 """Commands on loopback form a job's cluster. Their ranks import no torch, so that these tests are quick."""
 
-import contextlib
-import os
 import secrets
-import socket
 import sys
 
 import pytest
 
-from seamarkd.config.rendezvous import LOWEST_PORT
-from support.spot_machines import Machine
-from support.standalone import descendants_of, wait_for
+from support.host_commands import IN_POD, finish, hosts_of_a_job, said, unused_ports
 
 pytestmark = pytest.mark.waits
-RANK = """
-import os, time
-print("HERE", *map(os.environ.get, ["RANK", "NODE_RANK", "WORLD_SIZE", "OF_HOST", "SEAMARK_SECRET"]), flush=True)
-while os.path.exists(os.environ["HOLD"]):
-    time.sleep(0.05)
-raise SystemExit(int(os.environ.get("CODE", 0)))
-"""
-
-
-def unused_ports():
-    while True:
-        first = LOWEST_PORT + 3 * secrets.randbelow(1_300)
-        with contextlib.suppress(OSError):
-            for port in range(first, first + 3):
-                socket.create_server(("127.0.0.1", port)).close()
-            return str(first)
 
 
 @pytest.fixture
 def host(tmp_path):
-    (file := tmp_path / "train.py").write_text(RANK)
-    job = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_SECRET": secrets.token_hex(32)}
-    job["SEAMARK_PORT"] = unused_ports()
-
-    def start(rank, *options, before=(), after=(), **env):
-        pod = job | {"PET_NODE_RANK": str(rank), "OF_HOST": f"host{rank}"} | env
-        script = (*before, file, *after)
-        return stack.enter_context(
-            Machine(tmp_path / "out", "--preload=none", *options, script=script, ranks=1, pod=pod)
-        )
-
-    with contextlib.ExitStack() as stack:
+    with hosts_of_a_job(tmp_path) as start:
         yield start
-
-
-def said(machine, text="HERE"):
-    return machine.wait(lambda: [line for line in machine.text.splitlines() if text in line])
-
-
-def finish(*machines):
-    for machine in machines:
-        os.remove(machine.home / "hold")
-    codes = [machine.job.wait(60) for machine in machines]
-    wait_for("all processes to end", lambda: not any(descendants_of(str(machine.home)) for machine in machines))
-    assert not [path for machine in machines for path in machine.home.rglob("*.key")]
-    return codes
 
 
 def test_strangers_are_refused_and_each_host_has_its_own_ranks_and_environment(host):
@@ -100,6 +55,15 @@ def test_a_host_outlives_its_master(host):
     said(other, "the master was replaced")
     assert finish(master, other) == [0, 0]
     assert len(said(other)) == 2
+
+
+def test_a_preempted_master_in_a_pod_costs_no_other_pod(host):
+    master, other = host(0, **IN_POD), host(1, **IN_POD)
+    said(other)
+    master.preempt()
+    master = host(0, **IN_POD)
+    said(master)
+    assert finish(master, other) == [0, 0]
 
 
 @pytest.mark.parametrize(("rank", "missing"), [(0, "node-1"), (1, "nothing answers at tcp://127.0.0.1")])

@@ -1,0 +1,130 @@
+"""In a pod, SIGTERM to the master's command ends only that command. The hosts are commands on loopback."""
+
+import signal
+
+import pytest
+
+from support.host_commands import IN_POD, finish, hosts_of_a_job, said
+from support.spot_machines import SCRIPT, result_in, saved_steps
+from support.standalone import torchrun
+
+pytestmark = [pytest.mark.waits, pytest.mark.timeout(900)]
+WAITS = "for a new one"
+
+
+@pytest.fixture
+def pod(tmp_path):
+    with hosts_of_a_job(tmp_path, **IN_POD) as start:
+        yield start
+
+
+@pytest.fixture
+def trainer(tmp_path, monkeypatch):
+    """Starts a pod that trains. It writes no periodic checkpoints."""
+    monkeypatch.setenv("EPOCHS", "20")
+    with hosts_of_a_job(tmp_path, SCRIPT, **IN_POD) as start:
+        yield lambda rank: start(rank, every="never")
+
+
+def running(pod, *options, **env):
+    master, other = pod(0, *options, **env), pod(1, *options, **env)
+    said(master)
+    said(other)
+    return master, other
+
+
+def test_no_step_is_lost_or_repeated_in_whatever_order_the_pods_end(trainer, tmp_path):
+    master, other = trainer(0), trainer(1)
+    master.train(5)
+    master.preempt()
+    done = master.steps()
+    master = trainer(0)
+    master.train(5)
+    assert other.job.poll() is None
+
+    # The whole job is deleted: while the other pod waits, with the master last, and at once.
+    for order in ("master", "other", "both"):
+        if order == "master":
+            master.preempt()
+            other.wait(lambda other=other: other.text.count(WAITS) == 2)
+        elif order == "other":
+            other.preempt()
+        for each in (master, other):
+            each.job.terminate()
+        assert [each.job.wait(30) for each in (master, other)] == [143, 143]
+        done += master.steps()
+        assert saved_steps(str(tmp_path / "out"))[-1].step == done[-1]
+        master, other = trainer(0), trainer(1)
+        master.train(3)
+
+    assert finish(master, other) == [0, 0]
+    assert done + master.steps() == list(range(1, 601))
+    assert result_in(master.text) == result_in(other.text) == result_in(torchrun(SCRIPT))
+
+
+@pytest.mark.parametrize(
+    ("env", "waits"),
+    [
+        ({"SEAMARK_MASTER_SIGTERM": "stop"}, False),
+        ({"SEAMARK_MASTER_SIGTERM": "leave"} | dict.fromkeys(IN_POD, ""), True),
+    ],
+)
+def test_the_setting_of_the_master_decides_anywhere(pod, env, waits):
+    master, other = pod(0, **env), pod(1)
+    said(other)
+    master.preempt()
+    if waits:
+        said(other, WAITS)
+        other.job.terminate()
+    assert other.job.wait(30) == 143
+    assert (WAITS in other.text) is waits
+
+
+def test_a_preemption_notice_ends_only_the_command_that_reads_it(pod, tmp_path):
+    notices = [tmp_path / f"notice-{rank}" for rank in range(2)]
+    master, other = (pod(rank, SEAMARK_AGENT_PREEMPTION_NOTICE=str(notices[rank])) for rank in range(2))
+    said(other)
+    notices[0].touch()
+    assert master.job.wait(60) == 143
+    said(other, WAITS)
+    notices[1].touch()
+    assert other.job.wait(30) == 143
+
+
+@pytest.mark.parametrize("how", ["Ctrl-C on the master", "Ctrl-C on the other host", "cancel"])
+def test_a_user_still_ends_all_commands(pod, how):
+    master, other = running(pod, "--name=train")
+    if how == "cancel":
+        master.seamark("cancel", "train")
+    else:
+        (master if how.endswith("master") else other).job.send_signal(signal.SIGINT)
+    codes = {each.job.wait(60) for each in (master, other)}
+    assert codes <= {130, 143} if how == "cancel" else codes == {130}
+    assert WAITS not in other.text
+
+
+def test_ctrl_c_ends_the_wait(pod):
+    master, other = running(pod)
+    master.preempt()
+    said(other, WAITS)
+    other.job.send_signal(signal.SIGINT)
+    assert other.job.wait(30) == 130
+
+
+def test_the_wait_has_a_limit(pod):
+    master = pod(0)
+    said(master, "logs in")
+    other = pod(1, "--rdzv-conf=join_timeout=3")
+    said(other)
+    master.preempt()
+    assert other.job.wait(60) == 2
+    assert "no new one has appeared within 3 s: nothing answers" in other.text.splitlines()[-1]
+
+
+def test_a_master_without_other_hosts_waits_for_nobody(pod):
+    alone = pod(0, "--nnodes=1")
+    said(alone)
+    alone.preempt()
+    elastic = pod(0, "--nnodes=1:2", "--rdzv-conf=last_call_timeout=0")
+    said(elastic)
+    elastic.preempt()
