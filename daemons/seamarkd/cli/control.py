@@ -12,6 +12,7 @@ import click
 from seamark._base.shell import seamark_command
 from seamark.protocol.legacy import FIRST, takes_new_fields
 from seamark.protocol.messages import (
+    INTERRUPTED_BY_USER,
     RANKS,
     REPLICAS,
     Acknowledged,
@@ -26,10 +27,12 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.options import config_option
 from seamarkd.config.addresses import connectable
+from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ANSWER_TIMEOUT, REPEAT_INTERVAL, DaemonClient, ask_coordinator
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
+from seamarkd.standalone_jobs import running_coordinator
 
 
 @click.command()
@@ -47,7 +50,13 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
       seamark cancel train-3f2a
       seamark run --attach train-3f2a     follow the job; Ctrl-C there ends it, too
     """
-    status = ask_coordinator(config, lambda number: StopJob(number, job, reason, no_save=no_save), JobStatus)
+    request = partial(StopJob, job=job, reason=reason, no_save=no_save, code=INTERRUPTED_BY_USER)
+    if address := running_coordinator(job_directory(job)):
+        with DaemonClient(address) as coordinator:
+            status = coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
+    else:
+        # Release 0.1.0 would refuse the code.
+        status = ask_coordinator(config, partial(request, code=""), JobStatus)
     click.echo(f"job {job}: {status.state.lower()}")
     return 0
 

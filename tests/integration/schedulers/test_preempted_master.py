@@ -98,8 +98,7 @@ def test_a_user_still_ends_all_commands(pod, how):
         master.seamark("cancel", "train")
     else:
         (master if how.endswith("master") else other).job.send_signal(signal.SIGINT)
-    codes = {each.job.wait(60) for each in (master, other)}
-    assert codes <= {130, 143} if how == "cancel" else codes == {130}
+    assert [each.job.wait(60) for each in (master, other)] == [130, 130]
     assert WAITS not in other.text
 
 
