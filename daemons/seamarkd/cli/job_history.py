@@ -120,9 +120,15 @@ def write(store: ObjectStore, job: PastJob) -> None:
 
 
 def before(name: str, jobs: list[PastJob]) -> list[PastJob]:
-    """Returns the earlier jobs of the run that was resumed by the latest job called ``name``."""
+    """Returns the earlier jobs of the run that was resumed by the latest job called ``name``.
+
+    Those whose incidents it has inherited as a new master are left out.
+    """
     own = next((job for job in reversed(jobs) if job.name == name), None)
-    return unfinished([job for job in jobs[: jobs.index(own)] if job.run == own.run]) if own else []
+    if own is None:
+        return []
+    earlier = unfinished([job for job in jobs[: jobs.index(own)] if job.run == own.run])
+    return [job for job in earlier if not job.dates.items() & own.dates.items()]
 
 
 def unfinished(jobs: list[PastJob]) -> list[PastJob]:

@@ -59,6 +59,8 @@ class SubmitJob(Message, frozen=True):
     host: Given = ""
     submitter: Remark = ""
     """The submitting user's login name, for display."""
+    history: RunHistory | None = None
+    """What this command knows of the run under the masters before this one."""
 
 
 class FollowJob(Message, frozen=True):
@@ -136,6 +138,8 @@ class JobStatus(Message, frozen=True):
     """What an ended job has saved and lost, and how it goes on. ``saved`` has the same for older commands."""
     awaits_master: bool = False
     """The job stops only because its master leaves. The commands of the other hosts wait for a new master."""
+    inherited: Count = 0
+    """The number of the incidents under earlier masters. The last one is the loss of this master's predecessor."""
 
     def for_first_release(self) -> Self:
         known = self.__struct_fields__[: self.__struct_fields__.index("notes")]
@@ -272,6 +276,35 @@ class Incidents(Message, frozen=True):
     def for_first_release(self) -> Self:
         incidents = [incident.for_first_release() for incident in self.incidents]
         return replace(self, dates=[], checks=[], incidents=incidents)
+
+
+class RunHistory(Part, frozen=True):
+    """The incidents and verdicts of a job whose master is gone, as the command of another host has kept them.
+
+    Attributes:
+        job: the job's name under that master.
+        count: the number of all incidents, and ``outcomes`` that of the decided ones. Their records may be fewer.
+        incidents: the latest records, oldest first. ``dates`` has their Unix times by number.
+        checks: the verdicts that the job has kept. ``verdicts`` and ``continues_from`` are as in ``CheckSummary``.
+        generation: that of the last workers; -1 if that master has started none.
+        step: the last step that the command has heard of, at the Unix time ``step_date``.
+        end_date: the Unix time of the master's last message.
+        preemption: why the master has left; empty if it was lost.
+    """
+
+    job: Name
+    count: Count = 0
+    outcomes: dict[Short, Count] = {}
+    incidents: list[Incident] = []
+    dates: dict[int, float] = {}
+    checks: list[ResumeCheck] = []
+    verdicts: dict[Short, Count] = {}
+    continues_from: Count = 0
+    generation: Iteration = -1
+    step: Count = 0
+    step_date: Moment = -1.0
+    end_date: Moment = -1.0
+    preemption: Text = ""
 
 
 class StatusRequest(Message, frozen=True):

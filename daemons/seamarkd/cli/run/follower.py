@@ -38,6 +38,7 @@ from seamark.protocol.messages import (
     Note,
     Refused,
     Resume,
+    RunHistory,
     StatusRequest,
     SubmitJob,
 )
@@ -161,6 +162,8 @@ class Follower:
         self.on_status: Callable[[JobStatus], None] = lambda _: None
         self.earlier_jobs: Callable[[], list[PastJob]] = list
         """Returns the earlier jobs of this job's run, as far as this host knows them."""
+        self.history: RunHistory | None = None
+        """The history that this command brings from an earlier master."""
 
     @property
     def was_terminated(self) -> bool:
@@ -205,6 +208,7 @@ class Follower:
             books=copies,
             host=host if newer else "",
             submitter=user_name(os.geteuid()) if newer else "",
+            history=self.history,
         )
         return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT if newer else ANSWER_TIMEOUT)
 

@@ -126,7 +126,11 @@ class Recoveries:
             # The earlier requests came too soon, however many they were.
             self._requests, self._asked_at_step = 0, -1
         if last is None:
-            self._reported = status.incidents
+            is_first_start = status.incidents == status.inherited > status.recovered
+            self._reported = status.incidents - is_first_start
+        elif status.inherited != last.inherited:
+            # Only the recovery from the loss of the last master is news.
+            self._reported = status.inherited - 1
         elif status.incidents != last.incidents or status.step < last.step:
             self._requests, self._first_step = 0, None
         elif status.step > last.step and status.activity == IS_RUNNING and not self.is_pending:
@@ -188,7 +192,7 @@ class Verdicts:
         """Takes the new verdicts of a status. A command that attaches to a job skips the earlier ones."""
         latest = status.checks.latest if status.checks else []
         for check in latest:
-            if self._seen is not None and check.number > self._seen:
+            if self._seen is not None and check.number > self._seen and check.incident >= status.inherited:
                 self._checks.append((check, now + VERDICT_WAIT if check.verdict.outcome == DIFFERS else math.inf))
         self._seen = max([self._seen or 0, *(check.number for check in latest)])
 

@@ -181,7 +181,8 @@ def _select(history: History, target: Target, number: int | None) -> None:
         history.incidents = [
             incident
             for incident in history.incidents
-            if any(failure.member == member for failure in (*incident.failures, *incident.consequences))
+            # Under an earlier master, the job had another name.
+            if any(one.member.endswith(f"/{target.rank}") for one in (*incident.failures, *incident.consequences))
         ]
         history.decisions = [decision for decision in history.decisions if decision.member == member]
 

@@ -324,7 +324,7 @@ class Accounts:
     def _count_verdicts(self, job: Job, account: JobAccount) -> None:
         """Counts the job's new verdicts, and adds each to the record of its fault, unless that has a difference."""
         for check in job.checks.kept:
-            if check.number > account.checks:
+            if check.number > account.checks and check.incident >= job.incidents.inherited:
                 account.checks, key = check.number, account.latest.get(check.incident, "")
                 account.sheet.count_verdict(check.verdict.outcome)
                 if key in account.records and account.records[key].verdict != DIFFERS:

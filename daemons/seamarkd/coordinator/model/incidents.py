@@ -95,6 +95,13 @@ class IncidentLog:
         """The incidents with new timelines. The accounts get them when they are stored."""
         self.unstored_timelines = 0
         """The number of timelines since the last call of ``take_changed``."""
+        self.inherited = 0
+        """The number of the incidents under earlier masters, whose generations and iterations are not this job's."""
+
+    def mark_inherited(self) -> None:
+        """Says that all present incidents come from earlier masters. The job's first workers recover from the last."""
+        self.inherited = self._restarted_after = self.count
+        self._changed = {incident.number for incident in self.incidents}
 
     def take_unaccounted(self) -> list[Incident]:
         """The incidents that are new or have changed since the last call, for the accounts."""
@@ -102,7 +109,7 @@ class IncidentLog:
             return []
         unaccounted = [incident for incident in self.incidents[-RECENT:] if incident.number in self._unaccounted]
         self._unaccounted.clear()
-        return unaccounted
+        return [incident for incident in unaccounted if incident.number > self.inherited]
 
     @property
     def is_open(self) -> bool:
@@ -136,7 +143,7 @@ class IncidentLog:
     @property
     def ended_generation(self) -> int:
         """The latest generation of processes whose end has an incident; -1 if there is none."""
-        return self.numbered(self._restarted_after).ended_generation if self._restarted_after else -1
+        return self.numbered(self._restarted_after).ended_generation if self._restarted_after > self.inherited else -1
 
     def exits(self, generation: int) -> list[WorkerExited]:
         """How the processes of a generation have ended, in the order of the reports."""
@@ -178,7 +185,8 @@ class IncidentLog:
         A later incident may have begun, or may even have ended that process.
         """
         over = self.incidents[:-1] if self._open else self.incidents
-        return next((one.number for one in reversed(over) if one.ended_generation < generation), 0)
+        earlier = (one for one in reversed(over) if one.ended_generation < generation or one.number <= self.inherited)
+        return next((one.number for one in earlier), 0)
 
     def numbered(self, number: int) -> Incident:
         """The incident with this number, or the oldest one that is kept."""
@@ -325,7 +333,11 @@ class IncidentLog:
             return due and self._explain(report.ended_iteration)
         for position in range(len(self.incidents) - 1, -1, -1):
             incident = self.incidents[position]
-            if incident.next_iteration == report.iteration and not report.plain_loop:
+            if (
+                incident.next_iteration == report.iteration
+                and not report.plain_loop
+                and incident.number > self.inherited
+            ):
                 self._stamp(position, incident, report.member, report.stamps)
                 return True
         return False
@@ -416,9 +428,9 @@ class IncidentLog:
         return replace(failure, member=member, incarnation=incarnation, rank=rank, node=node or failure.node)
 
     def _latest(self) -> range:
-        """Positions of the recent incidents, the latest first."""
+        """Positions of the recent incidents, the latest first. Of the inherited ones, only the last is recent."""
         last = len(self.incidents) - 1
-        return range(last, max(-1, last - RECENT), -1)
+        return range(last, max(-1, last - min(RECENT, self.count - self.inherited + 1)), -1)
 
     def _continues(self, failure: Failure) -> bool:
         """Whether ``failure`` is the loss of a further rank on the node that was lost in the latest incident."""
@@ -447,8 +459,8 @@ class IncidentLog:
                 (known.kind, known.member, known.incarnation) == (failure.kind, failure.member, failure.incarnation)
                 and (failure.kind == "lost" or known.iteration == failure.iteration)
             )
-            for incident in self.incidents[-RECENT:]
-            for known in incident.failures
+            for position in self._latest()
+            for known in self.incidents[position].failures
         )
 
     def _change(self, position: int, incident: Incident) -> None:

@@ -77,6 +77,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         saving=_emergency_checkpoint(job),
         outcomes=dict(job.incidents.outcomes),
         awaits_master=job.awaits_master,
+        inherited=job.incidents.inherited,
         end_code=job.end_code if ended else "",
         end_options=job.end_options if ended else (),
         last_lines=closing,
