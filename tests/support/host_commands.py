@@ -39,11 +39,11 @@ def hosts_of_a_job(tmp_path, script=None, **variables):
     # The tests themselves may run in a pod.
     job |= {"SEAMARK_PORT": unused_ports(), "KUBERNETES_SERVICE_HOST": ""} | variables
 
-    def start(rank, *options, before=(), after=(), every="1", **env):
+    def start(rank, *options, before=(), after=(), every="1", prefix=(), **env):
         pod = job | {"PET_NODE_RANK": str(rank), "OF_HOST": f"host{rank}"} | env
         words = (*before, file, *after)
         return stack.enter_context(
-            Machine(tmp_path / "out", *preload, *options, script=words, ranks=1, every=every, pod=pod)
+            Machine(tmp_path / "out", *preload, *options, script=words, ranks=1, every=every, prefix=prefix, pod=pod)
         )
 
     with contextlib.ExitStack() as stack:

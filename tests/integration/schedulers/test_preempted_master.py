@@ -1,10 +1,16 @@
 """In a pod, SIGTERM to the master's command ends only that command. The hosts are commands on loopback."""
 
+import json
+import os
+import re
 import signal
 
 import pytest
 
+from seamark.protocol.messages import ALL_RESTARTED
 from support.host_commands import IN_POD, finish, hosts_of_a_job, said
+from support.installations import Installation
+from support.released import released_wheel
 from support.spot_machines import SCRIPT, result_in, saved_steps
 from support.standalone import torchrun
 
@@ -23,7 +29,7 @@ def trainer(tmp_path, monkeypatch):
     """Starts a pod that trains. It writes no periodic checkpoints."""
     monkeypatch.setenv("EPOCHS", "20")
     with hosts_of_a_job(tmp_path, SCRIPT, **IN_POD) as start:
-        yield lambda rank: start(rank, every="never")
+        yield lambda rank: start(rank, "--max-restarts=1", every="never")
 
 
 def running(pod, *options, **env):
@@ -60,6 +66,51 @@ def test_no_step_is_lost_or_repeated_in_whatever_order_the_pods_end(trainer, tmp
     assert finish(master, other) == [0, 0]
     assert done + master.steps() == list(range(1, 601))
     assert result_in(master.text) == result_in(other.text) == result_in(torchrun(SCRIPT))
+
+
+def test_each_new_master_knows_all_restarts_of_the_run(trainer):
+    """Each pod is replaced in turn, so that the history is passed on by hosts that have not seen it happen."""
+
+    def kill_rank(machine):
+        os.kill(int(re.findall(r"STEP \d+ of (\d+)", machine.text)[-1]), signal.SIGKILL)
+
+    def resumed(count):
+        for machine, times in zip((master, other), count, strict=True):
+            machine.wait(lambda machine=machine, times=times: machine.text.count("  resumed from step") >= times)
+
+    master, other = trainer(0), trainer(1)
+    master.train(5)
+    kill_rank(other)
+    resumed((1, 1))
+    master.preempt()
+    master = trainer(0)
+    resumed((1, 2))
+    other.preempt()
+    other = trainer(1)
+    master.wait(lambda: master.text.count("  resumed from step") == 2)
+    other.train(5)
+    master.close()
+    master = trainer(0)
+    master.train(5)
+    # The history has not used up the one restart of this master.
+    kill_rank(master)
+    master.wait(lambda: master.text.count("  resumed from step") == 2)
+    assert finish(master, other) == [0, 0]
+
+    assert result_in(master.text) == result_in(torchrun(SCRIPT))
+    for machine in (master, other):
+        assert ", 5 restarts" in machine.text.splitlines()[-1]
+        assert "resumes: 5 identical" in machine.text.splitlines()[-1]
+    assert master.text.count("  resumed from step") == 2
+    records = json.loads(master.seamark("why", "--json"))
+    assert [(one["number"], one["outcome"]) for one in records["outcomes"]] == [(n, ALL_RESTARTED) for n in range(1, 6)]
+    assert all(one["step"] > 0 and one["pause"] > 0 for one in records["outcomes"])
+    for options in ((), ("--checkpoint-dir", master.command[master.command.index("--checkpoint-dir") + 1])):
+        shown = master.seamark("why", *options)
+        print(shown)
+        lines = re.findall(r"^#(\d) .*(SIGKILL|master was preempted|drains|got SIGTERM|master was lost)", shown, re.M)
+        assert [number for number, _ in lines] == list("12345")
+        assert (lines[1][1], lines[3][1]) == ("master was preempted", "master was lost")
 
 
 @pytest.mark.parametrize(
@@ -127,3 +178,28 @@ def test_a_master_without_other_hosts_waits_for_nobody(pod):
     elastic = pod(0, "--nnodes=1:2", "--rdzv-conf=last_call_timeout=0")
     said(elastic)
     elastic.preempt()
+
+
+def test_commands_of_release_0_6_0_end_together_and_their_history_is_taken_over(pod, tmp_path):
+    old = {"prefix": Installation(tmp_path / "old", released_wheel("0.6.0")).prefix}
+    for of_master, of_other in [(old, {}), ({}, old)]:
+        master, other = pod(0, **of_master), pod(1, **of_other)
+        said(other)
+        master.preempt()
+        assert other.job.wait(30) == 143
+
+    master, other = pod(0, **old), pod(1)
+    said(other)
+    os.kill(int(re.search(r"rank 1 pid (\d+)", said(other, "rank 1 pid")[0])[1]), signal.SIGKILL)
+    other.wait(lambda: other.text.count("rank 1 pid") == 2)
+    master.close()
+    master = pod(0)
+    said(master)
+    assert "killed by SIGKILL" in master.seamark("why")
+    assert master.seamark("why").count("all processes were restarted") == 2
+
+    # An older master ignores the history that it is offered.
+    master.preempt()
+    master = pod(0, **old)
+    said(master)
+    assert finish(master, other) == [0, 0]

@@ -12,6 +12,7 @@ import pytest
 
 from harness.network import Network
 from support.buckets import Proxy, seaweedfs
+from support.host_commands import IN_POD
 from support.machines import can_have_machines
 from support.requirements import require
 from support.slurm import AS_HOST
@@ -114,6 +115,20 @@ def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
     master = scheduler.start(0, 1, 2)
     assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=3))
     assert master.steps()[0] == last + 1
+
+
+def test_a_preempted_master_costs_one_pod_and_no_step(scheduler):
+    scheduler.env |= IN_POD
+    pods, master = scheduler.pods, scheduler.start(0, 1, 2)
+    for _ in range(2):
+        master.train(10)
+        master.preempt()
+        last = master.steps()[-1]
+        scheduler.lose(0)
+        master = scheduler.start(0)
+        assert master.wait(master.steps)[0] == last + 1
+    assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=3))
+    assert all(", 2 restarts" in pod.text.splitlines()[-1] for pod in pods.values())
 
 
 @pytest.mark.parametrize("lost", [1, 0])

@@ -222,3 +222,14 @@ def test_the_first_ctrl_c_skips_the_last_save_of_a_job_that_has_failed() -> None
     assert signals.received(0.0, signal.SIGINT) == ""
     (request,), _ = signals.due(0.0, 0.0)
     assert request(1).no_save
+
+
+@pytest.mark.parametrize("is_launcher", [False, True])
+def test_only_sigterm_to_the_command_with_the_daemons_says_that_the_master_leaves(is_launcher: bool) -> None:
+    signals = JobSignals("job", terminal=False, is_launcher=is_launcher)
+    signals.received(0.0, signal.SIGTERM)
+    (stop,) = asked(signals, 0.0)
+    assert isinstance(stop, StopJob)
+    assert stop.master_leaves is is_launcher
+    signals.received(0.1, signal.SIGINT)
+    assert asked(signals, 0.1) == ([replace(stop, master_leaves=False)] if is_launcher else [])

@@ -2,8 +2,10 @@
 
 The master's command runs the daemons and submits the job, as with ``--standalone``. Each other command waits for it,
 starts an agent, and follows the job. If a new master appears, the command saves the snapshots that its host has in
-memory and joins the new master's job, which resumes from that checkpoint. A master that is preempted stops the
-job first, and its last status says whether the other commands wait for its successor.
+memory and joins the new master's job, which resumes from that checkpoint.
+
+A preempted master stops the job first, and its last status says whether the other commands wait for its successor.
+However the master has ended, they bring the run's history to the new one.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ import click
 from msgspec.structs import replace
 
 from seamark.protocol import interfaces
-from seamark.protocol.messages import CoordinatorStatus, JobSpec, StatusRequest
+from seamark.protocol.messages import CoordinatorStatus, JobSpec, RunHistory, StatusRequest
 from seamarkd.agent.host.log_spool import LogSpools, spooling
+from seamarkd.cli.run.history_copy import HistoryCopy
 from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, Master, NameTaken, NewMaster
 from seamarkd.cli.run.rank_output import RankOutput
 from seamarkd.common.jobs import ENDED
@@ -94,6 +97,7 @@ class JobCluster:
         verbose: bool,
     ) -> int:
         """Runs this host's ranks under the master and its successors, and returns the command's exit code."""
+        history: RunHistory | None = None
         while not self._is_terminated:
             home = job_directory(master.job)
             # Each command prints the logs in its directory, and the hosts may share their file system.
@@ -101,17 +105,25 @@ class JobCluster:
             host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
             try:
                 key = self._keys.member(master.incarnation)
-                with spooling() as spools, DaemonClient(self._coordinator, key) as coordinator:
+                with (
+                    spooling() as spools,
+                    DaemonClient(self._coordinator, key) as coordinator,
+                    DaemonClient(self._coordinator, key) as for_history,
+                ):
                     printed = output(own, spools)
                     follower = JoinedFollower(
                         coordinator, master.job, printed, grace=grace, verbose=verbose, is_launcher=True
                     )
+                    follower.history = history
+                    copy = HistoryCopy(for_history)
                     try:
-                        return follower.take_part(own, home, settings, host, self._find_master, spools)
-                    finally:
-                        # A follower that has ended ignores SIGTERM, but this command may go on to the next master.
+                        return follower.take_part(own, home, settings, host, self._find_master, spools, copy)
+                    except (NameTaken, NewMaster):
+                        # A follower that has ended ignores SIGTERM, but this command goes on.
                         self._note_sigterm()
                         self._is_terminated |= follower.is_leaving
+                        history = copy.history() or history
+                        raise
             except LeftJob:
                 break
             except NameTaken as refusal:

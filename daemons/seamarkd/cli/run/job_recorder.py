@@ -108,7 +108,8 @@ class JobRecorder:
             result=f"{status.state.lower()}: {status.result}" if status.state in ENDED else "",
             is_preempted=self._follower.was_terminated and status.state != "SUCCEEDED",
             has_finished_run=status.state == "SUCCEEDED",
-            incidents=incidents.incidents,
+            # The earlier masters have their own files.
+            incidents=[one for one in incidents.incidents if one.number >= status.inherited],
             dates=dates_of(incidents),
             accounts=Accounts(of_all.since, "", times, *own),
             checks=incidents.checks,

@@ -25,6 +25,7 @@ from seamarkd.standalone import JobHost, JoinedAgent
 if TYPE_CHECKING:
     from seamarkd.agent.host.log_spool import LogSpools
     from seamarkd.agent.host.preemption_notice import Notice
+    from seamarkd.cli.run.history_copy import HistoryCopy
 
 LOOK_EVERY = 0.5
 """Seconds between two looks for the successor of a master that has left."""
@@ -71,10 +72,12 @@ class JoinedFollower(Follower):
         host: JobHost,
         find_master: Callable[[], Master | str],
         spools: LogSpools | None,
+        copy: HistoryCopy,
     ) -> int:
         """Joins the job and returns its exit code.
 
-        ``find_master`` returns the master that responds now, or the reason why there is none.
+        ``find_master`` returns the master that responds now, or the reason why there is none. ``copy`` keeps the
+        job's history for the next master.
 
         Raises:
             LeftJob, NewMaster, NameTaken: this host stopped participating before the job ended.
@@ -83,6 +86,7 @@ class JoinedFollower(Follower):
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
         self._make_agent = partial(JoinedAgent, home, spec, settings, host, spools)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
+        self._copy = copy
         self._signals.runs_daemons = False
         self._has_snapshots = False
         self._environment = spec.env
@@ -97,12 +101,16 @@ class JoinedFollower(Follower):
 
     def _follow(self, status: JobStatus) -> JobStatus:
         self._skip_earlier_notes(status)
+        self._copy.observe(status)
         # The agent starts only now that the coordinator has compared this host's command with the job's.
         self._agent = self._make_agent()
         try:
             with self._agent, self._watch_for_notice():
                 status = super()._follow(status)
                 self._agent.farewell = ("the job has ended", 0.0)
+                # The master stays until this host's agent has left.
+                if status.awaits_master and not self._must_end:
+                    self._copy.complete(status)
         except (LeftJob, NewMaster, UnreachableError):
             if not self.is_leaving and not self.was_terminated:
                 raise
@@ -150,6 +158,7 @@ class JoinedFollower(Follower):
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked
+        self._copy.observe(status)
         super()._show(status)
 
     def _master_timeout(self) -> float:
@@ -160,6 +169,7 @@ class JoinedFollower(Follower):
         return max(rendezvous.rejoin_timeout, timeout_in(self._environment, is_restart_cheap=self._has_snapshots))
 
     def _before_waiting(self, silence: float) -> None:
+        self._copy.heard(silence)
         is_silent = silence > FOLLOW_INTERVAL + 1.0
         if self._agent.refusal:
             raise NameTaken

@@ -51,6 +51,7 @@ from seamarkd.coordinator.model.job import Job, members
 from seamarkd.coordinator.model.job_status import status
 from seamarkd.coordinator.model.placement import beyond_a_guest, larger_than, refusal
 from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.succession import inherit
 from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
 
 FOLLOW_FOR = 10.0
@@ -126,9 +127,18 @@ class UserRequests:
         if known is not None and known.user == guest and belongs_to(now, known, request):
             known.followers[route] = now + FOLLOW_FOR
             known.commands[request.submission] = request.host
-            return [persist(known), Send(route, status(known, now, request.request))]
+            news = self._inherit(known, request)
+            return [persist(known), Send(route, status(known, now, request.request)), *news]
         code, why = self._refusal(known, request, guest)
         return [Send(route, Refused(request.request, code, why))] if why else []
+
+    def _inherit(self, job: Job, request: SubmitJob) -> list[Effect]:
+        """Takes the history that a command brings from the previous master."""
+        cluster = self._cluster
+        if request.history is None or cluster.expected is None or job.state in ENDED:
+            return []
+        has_changed = inherit(job, request.history, cluster.expected.any_master, cluster.unix_offset)
+        return cluster.notify_followers(job) if has_changed else []
 
     def _refusal(self, known: Job | None, request: SubmitJob, guest: str) -> tuple[Code, str]:
         """Code and reason of the refusal; an empty reason if the job can begin."""

@@ -12,6 +12,9 @@ from seamark.protocol.messages import JobSpec
 from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.config.rendezvous import Rendezvous, node_name
 
+LONGEST_NAME = 200
+"""The length of a node's name that a message allows."""
+
 
 class ExpectedHosts(Struct):
     """The rules of the rendezvous in a coordinator that serves a single job. ``master`` is the name of its own node."""
@@ -19,6 +22,11 @@ class ExpectedHosts(Struct):
     rendezvous: Rendezvous
     master: str
     enough_since: float | None = None
+
+    @property
+    def any_master(self) -> str:
+        """A name that also fits the earlier masters. Nodes without numbers are named after their hosts."""
+        return self.master if self.rendezvous.node_rank is not None else self.rendezvous.master[:LONGEST_NAME]
 
     def in_order(self, free: Mapping[str, int]) -> dict[str, int]:
         """Sorts the nodes so that the master gets rank 0, and the others follow by ``--node-rank``."""
