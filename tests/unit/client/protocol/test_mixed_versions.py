@@ -82,6 +82,7 @@ NEW = {
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
     *("NodeHello.takes_own_slots", "Roster.world_size", "Roster.node_count"),
     "CoordinatorStatus.incarnation",
+    *("StopJob.master_leaves", "JobStatus.awaits_master", "JobStatus.inherited", "SubmitJob.history", "RunHistory"),
     "BeatAnswer.waiting",
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
