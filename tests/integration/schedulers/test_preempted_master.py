@@ -16,6 +16,13 @@ from support.standalone import torchrun
 
 pytestmark = [pytest.mark.waits, pytest.mark.timeout(900)]
 WAITS = "for a new one"
+SLOW_TO_END = """
+import os, signal, time
+signal.signal(signal.SIGTERM, lambda *_: print("ENDING", flush=True))
+print("HERE", flush=True)
+while os.path.exists(os.environ["HOLD"]):
+    time.sleep(0.05)
+"""
 
 
 @pytest.fixture
@@ -151,6 +158,33 @@ def test_a_user_still_ends_all_commands(pod, how):
         (master if how.endswith("master") else other).job.send_signal(signal.SIGINT)
     assert [each.job.wait(60) for each in (master, other)] == [130, 130]
     assert WAITS not in other.text
+
+
+def test_a_master_that_was_elected_is_replaced_too(pod):
+    c10d = ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost"]
+    master = pod(0, *c10d)
+    said(master, "logs in")
+    other = pod(0, *c10d)
+    said(other)
+    master.preempt()
+    master = pod(0, *c10d)
+    said(master)
+    assert "on localhost leaves: the master was preempted" in master.seamark("why")
+    assert finish(master, other) == [0, 0]
+    assert all(", 1 restart" in each.text.splitlines()[-1] for each in (master, other))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_to_the_other_host_during_the_masters_stop_is_not_forgotten(tmp_path, number):
+    script = tmp_path / "slow.py"
+    script.write_text(SLOW_TO_END)
+    with hosts_of_a_job(tmp_path, script, **IN_POD) as pod:
+        master, other = running(pod, "--preload=none")
+        master.job.terminate()
+        said(other, "ENDING")
+        other.job.send_signal(number)
+        assert finish(master, other) == [143, 143]
+        assert WAITS not in other.text
 
 
 def test_ctrl_c_ends_the_wait(pod):
