@@ -4,19 +4,23 @@
 #   scripts/provision.sh postgresql -- scripts/test.sh tests/unit/coordinator
 #   scripts/provision.sh all -- scripts/test.sh tests/integration/monitoring
 #
-# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite python-tests, all.
+# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite kubernetes
+# python-tests, all.
 # g++, chromium, fuse, systemd and Python's tests are installed on the system, which needs root. The others are unpacked into
-# a temporary directory, because their packages would start servers. seaweedfs, with rclone, comes from conda-forge, and
-# azurite from npm.
+# a temporary directory, because their packages would start servers. seaweedfs, with rclone, and kubernetes, with etcd and
+# CoreDNS, come from conda-forge, and azurite from npm.
 set -euo pipefail
 
-usage() { sed -n '2,10s/^# \?//p' "$0"; }
+usage() { sed -n '2,11s/^# \?//p' "$0"; }
 
 names=()
 while [[ ${1:---} != -- ]]; do
     case $1 in
         -h | --help) usage && exit ;;
-        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite python-tests) ;;
+        all)
+            names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs fuse slurm systemd seaweedfs azurite)
+            names+=(kubernetes python-tests)
+            ;;
         *) names+=("$1") ;;
     esac
     shift
@@ -24,18 +28,39 @@ done
 (($# > 1)) || { echo "provision.sh: give -- and a command after the names; see --help" >&2 && exit 64; }
 shift
 
-has() { command -v "$1" >/dev/null; }
-if [[ " ${names[*]} " == *" seaweedfs "* ]] && ! has weed; then
-    has micromamba || { echo "provision.sh: install micromamba, or put SeaweedFS's weed on the PATH" >&2 && exit 69; }
-    echo "== getting seaweedfs rclone"
+has() {
+    local program
+    for program; do
+        command -v "$program" >/dev/null || return
+    done
+}
+wants() { [[ " ${names[*]} " == *" $1 "* ]]; }
+# The same places as in tests/support/kubernetes_cluster.py.
+has_cni_plugins() { [[ -x $(dirname "$(command -v containerd)")/../lib/cni/bridge || -x /opt/cni/bin/bridge ]]; }
+
+forged=()
+programs=()
+if wants seaweedfs && ! has weed; then
+    forged+=(seaweedfs rclone)
+    programs+=(weed)
+fi
+kubernetes=(kube-apiserver kube-controller-manager kube-scheduler kubelet kubectl etcd coredns)
+if wants kubernetes && ! has "${kubernetes[@]}"; then
+    forged+=(kubernetes-{server,node,client}=1.34 etcd coredns)
+    programs+=("${kubernetes[@]}")
+fi
+if ((${#forged[@]})); then
+    has micromamba || { echo "provision.sh: install micromamba, or put these on the PATH:" "${programs[@]}" >&2 && exit 69; }
+    echo "== getting" "${forged[@]}"
     place=$(mktemp -d)
     trap 'rm -rf "$place"' EXIT
-    micromamba create --quiet --yes --prefix "$place/env" --channel conda-forge seaweedfs rclone
-    [[ -x $place/env/bin/weed ]]
-    PATH+=:$place/env/bin "$0" "${names[@]}" -- "$@"
+    micromamba create --quiet --yes --prefix "$place/env" --channel conda-forge "${forged[@]}"
+    PATH+=:$place/env/bin
+    has "${programs[@]}"
+    "$0" "${names[@]}" -- "$@"
     exit
 fi
-if [[ " ${names[*]} " == *" azurite "* ]] && ! has azurite-blob; then
+if wants azurite && ! has azurite-blob; then
     has npm || { echo "provision.sh: install npm, or put azurite-blob on the PATH" >&2 && exit 69; }
     echo "== getting azurite"
     place=$(mktemp -d)
@@ -55,6 +80,7 @@ for name in "${names[@]}"; do
         prometheus | pgbouncer | bindfs) has "$name" || unpacked+=("$name") ;;
         fuse) has fusermount3 || installed+=(fuse3) ;;
         seaweedfs | azurite) ;;
+        kubernetes) { has containerd ctr runc && has_cni_plugins; } || unpacked+=(containerd runc containernetworking-plugins) ;;
         python-tests)
             version=$(python3 -c 'import sys; print(*sys.version_info[:2], sep=".")')
             python3 -c 'import test.test_grammar' 2>/dev/null || installed+=("libpython$version-testsuite")

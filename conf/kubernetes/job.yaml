@@ -43,7 +43,8 @@ spec:
         - name: run
           image: registry.example.org/seamark:0.6.0
           command: [seamark, run, --name, train, --nnodes, "2", --nproc-per-node, "2"]
-          args: [--checkpoint-dir, /tmp/checkpoints, examples/train_bytes.py]
+          # /data is the shared volume in nodes.yaml. A node's other directories are deleted with its pod.
+          args: [--checkpoint-dir, /data/train, examples/train_bytes.py]
           securityContext: *restricted
           volumeMounts:
             - {name: settings, mountPath: /etc/seamark, readOnly: true}

@@ -69,5 +69,5 @@ spec:
         - {name: state, emptyDir: {}} # with the logs of the ranks
         - {name: tmp, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 8Gi}} # counts as memory of the pod
-        # Checkpoints and results, on storage that all nodes can write to (ReadWriteMany).
+        # Checkpoints and results, on storage that all nodes can write to (ReadWriteMany). job.yaml needs it.
         # - {name: data, persistentVolumeClaim: {claimName: training-data}}

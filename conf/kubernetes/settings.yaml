@@ -25,7 +25,9 @@ data:
     exit_code=1
     # Not `seamark down`: Kubernetes also changes seamark.toml in running pods, and a mistake in it would stop the command.
     trap 'exit_code=143; kill "$(cat "$pid_file")"' TERM
-    seamark up --roles "$1" || exit
+    # For up to 30 s, the name server may give a new head the address of the old one. Its short name is in /etc/hosts.
+    sed "s|//$HOSTNAME\.seamark:|//$HOSTNAME:|" /etc/seamark/seamark.toml >/run/seamark/seamark.toml || exit
+    seamark up --config /run/seamark/seamark.toml --roles "$1" || exit
     # Until supervisord ends, its logs are the output of the pod.
     tail --quiet --follow=name --pid="$(cat "$pid_file")" /var/lib/seamark/state/log/*.log &
     # A signal also ends `wait`.

@@ -11,13 +11,15 @@ spec:
           parallelism: 4
           completions: 4
           completionMode: Indexed
-          backoffLimit: 20
+          # With a limit per index, Kubernetes' pause before a replacement grows only with that pod's losses.
+          backoffLimitPerIndex: 20
+          maxFailedIndexes: 0
           # Only a failed pod is replaced, so that the others keep the snapshots in their memory.
           podFailurePolicy:
             rules:
               - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
               - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
-              # Other codes are retried up to backoffLimit, such as 2: a host or the bucket can't be reached.
+              # Other codes are retried up to the limit, such as 2: a host or the bucket can't be reached.
               - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78]}}
           template:
             spec:

@@ -23,14 +23,18 @@ def recipe(name: str) -> list[Any]:
 def test_pods_are_replaced_after_a_preemption_or_an_outage_and_not_after_an_error() -> None:
     (jobset,), (runtime, trainjob) = recipe("jobset.yaml"), recipe("trainjob.yaml")
     assert trainjob["spec"]["runtimeRef"] == {"name": runtime["metadata"]["name"], "kind": runtime["kind"]}
-    for spec in (jobset["spec"], runtime["spec"]["template"]["spec"]):
-        job = spec["replicatedJobs"][0]["template"]["spec"]
+    _, indexed = recipe("indexed-job.yaml")
+    jobsets = (jobset["spec"], runtime["spec"]["template"]["spec"])
+    for job in (indexed["spec"], *(spec["replicatedJobs"][0]["template"]["spec"] for spec in jobsets)):
         rules = [rule for rule in job["podFailurePolicy"]["rules"] if "onExitCodes" in rule]
         assert {rule["action"]: rule["onExitCodes"]["values"] for rule in rules} == {
             "Ignore": [exit_codes.TERMINATED],
             "FailJob": [exit_codes.FAILED, exit_codes.ABORTED, exit_codes.USAGE, exit_codes.CONFIGURATION],
         }
         assert job["template"]["spec"]["restartPolicy"] == "Never", "a failure policy needs that"
+        # Only the plain Job runs on a real Kubernetes.
+        for field in ("completionMode", "backoffLimit", "backoffLimitPerIndex", "maxFailedIndexes", "podFailurePolicy"):
+            assert job.get(field) == indexed["spec"].get(field)
 
 
 @pytest.mark.parametrize(("cloud", "source"), [("AWS", "aws"), ("GCP", "google"), ("Azure", "azure"), ("Lambda", "")])
@@ -44,8 +48,10 @@ def test_skypilot_names_the_notice_of_its_cloud(tmp_path: Path, cloud: str, sour
     assert load(None, variables | {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).agent.preemption_notice == source
 
 
-@pytest.mark.parametrize("name", ["jobset.yaml", "trainjob.yaml", "skypilot.yaml"])
+@pytest.mark.parametrize("name", ["indexed-job.yaml", "jobset.yaml", "trainjob.yaml", "skypilot.yaml"])
 def test_a_command_that_a_scheduler_repeats_skips_a_finished_run(name: str) -> None:
-    (line,) = [each for each in (ROOT / "examples/schedulers" / name).read_text().splitlines() if "s3://" in each]
+    (line,) = [
+        each for each in (ROOT / "examples/schedulers" / name).read_text().splitlines() if "--checkpoint-dir" in each
+    ]
     assert "--auto-resume" in line
     assert "--skip-if-finished" in line
