@@ -30,8 +30,9 @@ def test_the_last_lines_have_the_exception_of_the_shard_and_not_a_later_exit(tmp
     options = "--preload", "none", "--env", f"MARK={tmp_path / 'mark'}"
     with standalone(tmp_path, *options, script=script) as run:
         assert run.finish() == 1, run.text()
+        text = run.text()
         outcomes = [one["outcome"] for one in run.incidents()]
-    assert "TimeoutError: the shard's own error" in run.text().partition("last lines of")[2]
-    assert "harmless" not in run.text()
+    assert "TimeoutError: the shard's own error" in text.partition("last lines of")[2]
+    assert "harmless" not in text
     assert outcomes[-1] == "replaced"
     assert set(outcomes[:-1]) == {"repaired in process"}

@@ -5,7 +5,7 @@ from seamark.protocol.messages import FollowJob, FoundStates, SaveReport, StopJo
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
 from seamarkd.coordinator.model.job import record, restored
 from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.saves import Disk, take_found, take_report
+from seamarkd.coordinator.model.saves import Disk, Training, last_lines, take_found, take_report
 from support.coordinator_bench import Bench
 
 FOUND = FoundStates([SaveReport("/d/loop-1", 8, found=True)], is_resumed=True)
@@ -43,3 +43,14 @@ def test_the_reports_of_ranks_take_precedence() -> None:
 def test_the_key_of_a_node_can_follow_a_job_but_not_report_its_states() -> None:
     assert refusal("coordinator", "node", "n0", FollowJob(1, "job")) is None
     assert refusal("coordinator", "node", "n0", FollowJob(1, "job", FOUND)) is not None
+
+
+def test_a_run_that_is_stopped_after_its_end_has_lost_no_step() -> None:
+    disks = {"/d/loop-1": Disk(5, is_written=True)}
+    trainings = {"/d/loop-1": Training(running=20)}
+    take_report(disks, trainings, {}, SaveReport("/d/loop-1", -1, found=True))
+    take_report(disks, trainings, {}, SaveReport("/d/final-1", 20, found=True, is_final=True))
+    assert [line.text for line in last_lines(disks, trainings, 0, has_succeeded=False)] == [
+        "the newest saved state is step 20 in /d/final-1",
+        "the script had already ended, and its run has finished",
+    ]

@@ -124,7 +124,7 @@ class Ending:
                 report_found(state, None)
             if step is not None:
                 keep_only(place, [step, *(to_continue if place == state else ())])
-            report_found(place, step)
+            report_found(place, step, is_final=True)
         if step is None or step < self._step or not self._step:
             kept = "no checkpoint" if step is None else f"the checkpoint of step {step}"
             tell_user(f"the state after the last step was not saved, so the finished run has {kept}")

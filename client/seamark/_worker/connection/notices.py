@@ -159,11 +159,15 @@ def report_save(
     send_report(SaveReport(name, step, _sendable(error), part=part, parts=parts, attempt=attempt), may_hurry=True)
 
 
-def report_found(directory: str | Path | None, step: int | None) -> None:
-    """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
+def report_found(directory: str | Path | None, step: int | None, *, is_final: bool = False) -> None:
+    """Reports the newest complete step in a directory, which an earlier run may have saved; None if it has none.
+
+    With ``is_final``, the run has finished, and keeps this step.
+    """
     from seamark.protocol.messages.reports import SaveReport
 
-    send_report(SaveReport(_name(directory), -1 if step is None else step, found=True), may_hurry=True)
+    report = SaveReport(_name(directory), -1 if step is None else step, found=True, is_final=is_final)
+    send_report(report, may_hurry=True)
 
 
 def report_training(directory: str | Path | None) -> None:

@@ -15,7 +15,15 @@ from msgspec import Struct
 
 from seamark._base import job_settings
 from seamark._base.job_settings import SAVE_TIMEOUT
-from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob, UserSignal
+from seamark.protocol.messages import (
+    INTERRUPTED_BY_USER,
+    OTHER_END,
+    JobSignalled,
+    Message,
+    SignalJob,
+    StopJob,
+    UserSignal,
+)
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 REPEAT_AFTER = 2.0
@@ -198,4 +206,5 @@ class JobSignals:
         # With this flag, the coordinator gives the ranks the job's own time to save.
         preempted = (self.terminated or interrupt) and self.grace is None
         grace = PREEMPTION_GRACE if preempted else self.grace or 0.0
-        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill, master_leaves=leaves)
+        code = OTHER_END if self.terminated else INTERRUPTED_BY_USER
+        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill, code, leaves)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from seamark._base.shell import seamark_command
 from seamark.protocol.messages import (
+    IS_OTHERWISE_BUSY,
     Acknowledged,
     DecisionsRequest,
     FollowJob,
@@ -35,6 +36,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.older_releases import coded_stop
 from seamarkd.coordinator.handlers.adoption import (
     SETTLE_TIME,
     OpenJob,
@@ -224,7 +226,8 @@ class Inventory:
             return [*stops, Send(route, self._status(now, request.job, job, request.request))]
         taken = self._take(now, request.job, job, replace(adopted(job, now), state="RUNNING"))
         taken.former_nodes |= job.rosters.keys() | job.mute.keys()
-        ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}")
+        code = request.code or coded_stop(request.reason)
+        ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}", code=code)
         return [*ended, Send(route, status(taken, now, request.request))]
 
     def foreign(self, guest: str, message: Message) -> bool:
@@ -262,6 +265,7 @@ class Inventory:
             log_tail=[],
             incidents=0,
             running_for=max(0.0, now - job.since),
+            activity=IS_OTHERWISE_BUSY,
         )
 
     # --- decisions -------------------------------------------------------------------------------------------

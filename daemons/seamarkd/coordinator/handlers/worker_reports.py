@@ -11,6 +11,7 @@ from seamark.protocol.messages import (
     BUCKET_UNREACHABLE,
     IN_MEMORY,
     ON_OTHER_HOST,
+    OTHER_END,
     AbortJob,
     Acknowledged,
     JobProgress,
@@ -23,6 +24,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.last_lines import RUNS
 from seamarkd.common.older_releases import coded_abort
 from seamarkd.common.timeline import pause
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, exit_cause
@@ -96,7 +98,7 @@ class WorkerReports:
         job.incidents.started(report)
         effects += self._shards.started(now, job, report)
         if len(job.processes) == len(job.slots) and job.sentence == UNHEARD:
-            job.sentence = "runs"
+            job.sentence = RUNS
         return [*self._lifecycle.run_if_all_started(job), *effects, *self._cluster.notify_followers(job)]
 
     def registered(self, now: float, job: Job, report: WorkerRegistered) -> list[Effect]:
@@ -184,11 +186,15 @@ class WorkerReports:
             job.finished.add(report.member)
         return [persist(job)]
 
-    def _abort_suspending(self, now: float, job: Job, result: str) -> list[Effect]:
+    def _abort_suspending(
+        self, now: float, job: Job, result: str, *, code: str = OTHER_END, options: tuple[str, ...] = ()
+    ) -> list[Effect]:
         """Ends a job that was going to be started again later. Its workers are being stopped already."""
         if job.outcome != "PENDING":
             return []
         job.outcome, job.result, job.ended_at = "ABORTED", result, now
+        job.end_code = code
+        job.end_options = options
         return [persist(job)]
 
     def abort(self, now: float, job: Job, report: AbortJob) -> list[Effect]:
@@ -200,7 +206,7 @@ class WorkerReports:
         rank = report.member.rpartition("/")[2]
         result = f"rank {rank} asked for the end of the job: {report.reason}"
         if job.state == "STOPPING":
-            return self._abort_suspending(now, job, result)
+            return self._abort_suspending(now, job, result, code=report.code, options=report.options)
         is_first_start = job.generation == 0 and not job.last_step_at
         if is_outage and not is_first_start and has_trained(job) and outage_timeout_of(job):
             # The job's own bucket may come back like any other storage. A new job leaves the retry to its scheduler.
@@ -208,7 +214,7 @@ class WorkerReports:
                 return []
             job.outage_errors[report.member] = f"StoreError: {report.reason}"
             return self._failures.charged_restart(now, job, result)
-        return self._lifecycle.end(now, job, "ABORTED", result)
+        return self._lifecycle.end(now, job, "ABORTED", result, code=report.code, options=report.options)
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Records reported steps and checkpoints. Progress resets the job's count of faults."""

@@ -49,6 +49,8 @@ class Disk(Struct, frozen=True):
     """Whether only the job's command has seen the step. The ranks may have reasons to use another directory."""
     is_resumed: bool = False
     """Whether the job resumes such a step by itself."""
+    is_final: bool = False
+    """Whether the run has finished, so that there is nothing to resume."""
 
 
 class Training(Struct, frozen=True):
@@ -109,7 +111,7 @@ def take_report(disks: Disks, trainings: Trainings, incomplete: Incomplete, repo
         failure = f"step {report.step} is not saved: {without_full_stop(report.error)}"
         now = replace(known, failure=shortened(failure, LONGEST_NOTE))
     elif report.found:
-        now = Disk(report.step, known.failure, known.is_written and report.step >= known.step)
+        now = Disk(report.step, known.failure, known.is_written and report.step >= known.step, is_final=report.is_final)
     elif _completes(incomplete, report):
         now = Disk(report.step, is_written=True)
         for name in disks.keys() - of_ranks(disks).keys():
@@ -200,6 +202,8 @@ def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succe
     lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
     if has_succeeded and not unsaved(disks):
         return lines
+    if disks and [*disks.values()][-1].is_final and not has_succeeded:
+        return [*lines, Note("the script had already ended, and its run has finished")]
     # Nothing is known of a directory that the ranks have not yet looked into.
     known = {name: disks[name] if name else Disk() for name in trainings if not name or name in disks}
     own = saved & (known.keys() - {""})
