@@ -25,7 +25,7 @@ from harness.command import BenchmarkRun, json_option, work_directory
 from harness.summary import Summary, duration
 from seamark.protocol.messages import Dataset, JobSpec, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.job_copier import MIN_PAUSE, PAUSE_FACTOR

@@ -20,7 +20,7 @@ from seamarkd.common.effects import Publish, Send
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import LoadPreviousRun, Persist, ToLighthouse
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.software import SOFTWARE
 
@@ -171,7 +171,7 @@ class SimulatedHosts:
             if (self.job.state, self.job.generation) == ("RUNNING", generation):
                 return
             self._second()
-        raise RuntimeError(f"the simulated job is {self.job.state}: {self.job.sentence}")
+        raise RuntimeError(f"the simulated job is {self.job.state}: {self.job.texts.sentence}")
 
     def _second(self) -> None:
         for _ in range(2):

@@ -45,7 +45,7 @@ from seamarkd.config.rendezvous import Rendezvous
 from seamarkd.config.settings import AgentSettings
 from seamarkd.config.shared_secret import JobKeys
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
+from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.shell import CoordinatorShell
 from seamarkd.coordinator.storage.standalone_database import StandaloneDatabase
 from seamarkd.errors import StateError

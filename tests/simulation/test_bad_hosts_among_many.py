@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import pytest
 
 from seamarkd.common.jobs import ENDED
-from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
 from support.driven_cluster import DrivenCluster
 from support.proofs import SEED, seeds, size
 

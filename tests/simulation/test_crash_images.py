@@ -24,7 +24,7 @@ from worlds.recorder import Recorder, library, recording
 from seamark._base.files import UNFINISHED
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
 from seamarkd.coordinator.storage import backups

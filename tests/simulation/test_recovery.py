@@ -13,7 +13,7 @@ from worlds.cluster import JOB, Cluster, Host
 
 from seamark.protocol.messages import Complete, Join, StopJob
 from seamarkd.common.effects import Effect
-from seamarkd.coordinator.model.accounting import is_fault
+from seamarkd.coordinator.model.training.accounting import is_fault
 from seamarkd.lighthouse.group import Group
 from support.proofs import seeds
 

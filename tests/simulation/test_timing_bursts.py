@@ -11,7 +11,7 @@ import torch
 from seamark._worker.activity import compute_time
 from seamark._worker.activity.compute_time import BURST, CALM_INTERVAL, ComputeTimer
 from seamark.protocol.messages import Slot, StepTime
-from seamarkd.coordinator.model.pace import JobPace
+from seamarkd.coordinator.model.training.pace import JobPace
 
 RANKS = 3
 pytestmark = pytest.mark.parametrize("seconds", [0.025, 0.3, 1.0, 8.0])

@@ -25,7 +25,8 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import Effect, LoadPreviousRun, ToLighthouse
-from seamarkd.coordinator.model.job import Job, record
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.record import record
 from seamarkd.coordinator.shards.resume import PreviousRun
 from support.job_specs import NO_HOST_WAIT, job_spec
 
@@ -75,13 +76,13 @@ class Bench:
         return [effect.message for effect in said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
     def run(self, *, wrapped: bool = True) -> None:
-        self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
+        self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
         self.start_workers()
         if wrapped:
             self.send(WorkerRegistered("job", "job/0", "i"))
 
     def start_workers(self) -> None:
-        self.said = self.core.from_lighthouse(self.now, Acknowledged(self.job.roster_request))
+        self.said = self.core.from_lighthouse(self.now, Acknowledged(self.job.ranks.roster_request))
         generation = self.job.generation
         for rank in range(WORLD):
             incarnation = f"g{generation}r{rank}"
@@ -121,7 +122,7 @@ class Bench:
         return effects
 
     def all_stopped(self) -> None:
-        self.send(WorkersStopped(self.job.request, "job", self.job.generation))
+        self.send(WorkersStopped(self.job.ranks.request, "job", self.job.generation))
 
 
 # --- a coordinator that is restarted -----------------------------------------------------------------------
@@ -154,7 +155,7 @@ def spread() -> Bench:
     """A job on two nodes, with its store on the first."""
     bench = Bench(nodes=2, min_nodes=1, max_nodes=2, nproc_per_node=1)
     bench.run()
-    assert bench.job.store_node == "n0"
+    assert bench.job.tcp_store.node == "n0"
     return bench
 
 
@@ -164,13 +165,13 @@ def spread() -> Bench:
 def wide(nodes: int = 2, *, wrapped: bool = True, **changes: object) -> Bench:
     """A job that runs with two ranks on each of its nodes."""
     bench = Bench(nodes=nodes, **({"min_nodes": 1, "max_nodes": nodes} | changes))
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     start_all(bench, wrapped=wrapped)
     return bench
 
 
 def start_all(bench: Bench, *, wrapped: bool = True) -> None:
-    bench.said = bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.roster_request))
+    bench.said = bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.ranks.roster_request))
     for slot in bench.job.slots:
         incarnation = f"g{bench.job.generation}r{slot.rank}p{slot.placed}"
         known = bench.job.processes.get(slot.member)

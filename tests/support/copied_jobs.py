@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Roster, Slot, StoreAddress
-from seamarkd.coordinator.model.job import JobRecord, State
+from seamarkd.coordinator.model.jobs.parts import State
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from support.job_specs import job_spec
 
 SPEC = job_spec(nproc_per_node=1, min_nodes=2, max_nodes=2, env={"TOKEN": "secret"})

@@ -34,8 +34,9 @@ from seamarkd.common.json_records import from_json, to_json
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse
-from seamarkd.coordinator.model.job import Job, record, slots_by_node
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.jobs.record import record
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from support.job_specs import job_spec
 
 
@@ -100,13 +101,13 @@ class DrivenCluster:
 
     def save(self, job: Job) -> None:
         """The job has got further, and has saved that."""
-        member, step = job.slots[0].member, job.checkpoint + 1
+        member, step = job.slots[0].member, job.saves.checkpoint + 1
         self.send(JobProgress(job.spec.name, {member: step}, {member: step}))
 
     def die(self, job: Job, rank: int, status: int, tail: Sequence[str] = (), *, goes_on: bool = True) -> None:
         """A rank ends with this status. In a wrapped job its agent replaces it, as far as restarts are left."""
         member = f"{job.spec.name}/{rank}"
-        replacement = f"p{next(self._numbers)}" if job.wrapped and job.budget.remaining else ""
+        replacement = f"p{next(self._numbers)}" if job.script.wrapped and job.restart.budget.remaining else ""
         node, generation = self._node_of(job, rank), job.generation
         self._publish_failure(job, rank, "lost", exit_cause(status, tail))
         self._exit(job, rank, status, replacement=replacement, log_tail=list(tail))
@@ -138,7 +139,7 @@ class DrivenCluster:
             member=member,
             incarnation=job.processes[member].incarnation,
             status=status,
-            wrapped=job.wrapped,
+            wrapped=job.script.wrapped,
             ordered=False,
             log_path="/log",
             charged=int(bool(fields["replacement"])),
@@ -149,8 +150,8 @@ class DrivenCluster:
         self.send(report, node)
 
     def _go_on(self, job: Job) -> None:
-        if job.state == "RESTARTING" and job.restart_at:
-            self.wait(max(0.0, job.restart_at - self.now))
+        if job.state == "RESTARTING" and job.restart.at:
+            self.wait(max(0.0, job.restart.at - self.now))
         elif job.state == "RUNNING" and job.incidents.unanswered > -2:
             self._quorum(job)
 
@@ -164,7 +165,7 @@ class DrivenCluster:
         )
 
     def _quorum(self, job: Job) -> None:
-        if job.wrapped:
+        if job.script.wrapped:
             self._publish(job, QuorumEvent, 1, job.generation, job.iteration + 1, 0, [], self.now, job.iteration, [])
 
     def _publish(self, job: Job, kind: type[Message], *fields: object) -> None:

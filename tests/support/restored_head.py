@@ -17,7 +17,7 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.adoption import SETTLE_TIME
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 
 T = TypeVar("T", bound=Message)
 

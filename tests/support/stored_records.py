@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from seamark.protocol.messages import Dataset, Incident, ShardDecision, StoreAddress
 from seamarkd.common.jobs import ENDED
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
 from support.job_specs import job_spec

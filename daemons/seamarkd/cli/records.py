@@ -21,7 +21,7 @@ from seamark.protocol.messages import ReportRequest
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.job import JobRecord, over
+from seamarkd.coordinator.model.jobs.record import JobRecord, over
 from seamarkd.coordinator.storage.account_table import page
 from seamarkd.coordinator.storage.database_file import is_seamarks
 from seamarkd.coordinator.storage.job_copies import clock_of, copy_path

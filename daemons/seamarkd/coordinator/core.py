@@ -66,7 +66,6 @@ from seamark.protocol.messages import (
     WorkersStopped,
     WorkerStarted,
 )
-from seamarkd.common import older_releases
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
@@ -90,12 +89,12 @@ from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.user_requests import UserRequests
 from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
-from seamarkd.coordinator.model.accounts import Accounts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist_and_answer
-from seamarkd.coordinator.model.gpus import note_sharing
-from seamarkd.coordinator.model.job import Job, JobRecord, restored, uses_node
-from seamarkd.coordinator.model.notes import is_special
+from seamarkd.coordinator.model.jobs.job import Job, uses_node
+from seamarkd.coordinator.model.jobs.record import JobRecord, restored
+from seamarkd.coordinator.model.nodes.gpus import note_sharing
+from seamarkd.coordinator.model.training.accounts import Accounts
 from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0
@@ -271,7 +270,7 @@ class Coordinator:
         job = self.jobs.get(getattr(message, "job", ""))
         if job is None:
             return self.inventory.foreign(node, message)
-        if job.user and job.user == node:
+        if job.origin.user and job.origin.user == node:
             return False
         process = job.processes.get(getattr(message, "member", ""))
         if process is not None and process.node and process.incarnation == getattr(message, "incarnation", ""):
@@ -317,7 +316,7 @@ class Coordinator:
         return [*states_found(job, request.found), *self._users.follow(now, route, job, request)]
 
     def _stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
-        if job.tracked and job.waits.silent_since:
+        if job.script.tracked and job.waits.silent_since:
             # The ranks can't finish their step without the silent node. Their fork servers save the last snapshot.
             request = replace(request, grace=min(request.grace or BLOCKED_GRACE, BLOCKED_GRACE), preempted=False)
         return self._users.stop(now, route, job, request)
@@ -342,18 +341,18 @@ class Coordinator:
         return [*self._reachability.answered(now, route, report), *self._unseen_losses.answered(now, report)]
 
     def _store_ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
-        if report.request != job.request:
+        if report.request != job.ranks.request:
             return []
-        if job.next_store_node and job.state == "RUNNING":
+        if job.tcp_store.next_node and job.state == "RUNNING":
             return self._stores.ready(now, job, report)
         return self._lifecycle.store_ready(now, job, report)
 
     def _prepare_failed(self, now: float, job: Job, report: PrepareFailed) -> list[Effect]:
         if report.unexpected:
             return self._failures.start_interrupted(now, job, report.reason)
-        if report.request != job.request:
+        if report.request != job.ranks.request:
             return []
-        if job.next_store_node and job.state == "RUNNING":
+        if job.tcp_store.next_node and job.state == "RUNNING":
             return self._stores.refused(now, job, report)
         if job.state != "STARTING":
             return []
@@ -392,18 +391,16 @@ class Coordinator:
     def _take_over(self, now: float, kept: JobRecord, incidents: list[Incident], shards: SavedShards | None) -> Job:
         """Rebuilds a job from the record of an earlier coordinator and takes control of it."""
         job = self.jobs[kept.spec.name] = restored(now, kept, incidents)
-        job.request = self.cluster.next_request()
-        if not job.has_codes:
-            _find_codes(job)
+        job.ranks.request = self.cluster.next_request()
         if job.state not in ENDED:
-            job.sentence = UNHEARD
-        if job.placement and job.state in ("STARTING", "RUNNING"):
+            job.texts.sentence = UNHEARD
+        if job.places.placement and job.state in ("STARTING", "RUNNING"):
             # The lighthouse may not know that ranks have moved, and would refuse them. The nodes wait until it does.
-            job.roster_request, job.roster_due = self.cluster.next_request(), now
+            job.ranks.roster_request, job.ranks.roster_due = self.cluster.next_request(), now
         self._stores.restored(now, job)
         if job.state in ("STOPPING", "RESTARTING"):
-            job.nodes_to_stop = {slot.node for slot in job.slots}
-            job.stop_deadline = now + STOP_GRACE + NODE_SILENT
+            job.ranks.nodes_to_stop = {slot.node for slot in job.slots}
+            job.ranks.stop_deadline = now + STOP_GRACE + NODE_SILENT
         if shards is not None:
             self._shards.restore(now, job, shards)
         return job
@@ -451,7 +448,7 @@ class Coordinator:
             job.followers = {route: until for route, until in job.followers.items() if until > now}
             if job.state == "PENDING" and not cluster.suspended:
                 effects += self._lifecycle.start(now, job)
-            if job.roster_request and now >= job.roster_due:
+            if job.ranks.roster_request and now >= job.ranks.roster_due:
                 effects += cluster.announce_again(now, job)
             if job.state == "STARTING":
                 effects += self._silent_hosts.check_start(now, job)
@@ -462,7 +459,7 @@ class Coordinator:
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)
             effects += cluster.settle_incidents(now, job)
-            if job.incidents.unstored_timelines or job.held_answers:
+            if job.incidents.unstored_timelines or job.ranks.held_answers:
                 effects += persist_and_answer(job)
         self._nodes.note_waiting_jobs()
         effects += self._nodes.spares.tick(now)
@@ -489,13 +486,5 @@ class Coordinator:
 
     def due(self) -> float | None:
         """When the next tick is needed, apart from the regular ones."""
-        due = [job.restart_at for job in self.jobs.values() if job.restart_at and job.state == "RESTARTING"]
+        due = [job.restart.at for job in self.jobs.values() if job.restart.at and job.state == "RESTARTING"]
         return min((at for at in (self._shards.due(), *due) if at is not None), default=None)
-
-
-def _find_codes(job: Job) -> None:
-    """Completes a job that a release up to 0.6.0 has stored."""
-    job.coded_notes = [note for note in map(older_releases.coded_note, job.notes) if is_special(note)]
-    job.firewall_notice = job.notice if older_releases.is_about_firewall(job.notice) else ""
-    job.has_ended_unseen = older_releases.has_ended_unseen(job.result)
-    job.has_codes = True

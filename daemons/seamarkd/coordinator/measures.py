@@ -8,9 +8,11 @@ from itertools import islice
 from seamark.protocol.messages import ALL_RESTARTED
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.job import Job, State, dataset_status, highest_step
-from seamarkd.coordinator.model.job_status import protection, still_for
-from seamarkd.coordinator.model.saves import unsaved
+from seamarkd.coordinator.model.jobs.job import Job, dataset_status
+from seamarkd.coordinator.model.jobs.parts import State
+from seamarkd.coordinator.model.jobs.progress import highest_step
+from seamarkd.coordinator.model.jobs.status import protection, still_for
+from seamarkd.coordinator.model.training.saves import unsaved
 from seamarkd.metrics.catalogue import JOBS_SHOWN, NODES_SHOWN
 from seamarkd.metrics.reading import Reading
 
@@ -46,7 +48,9 @@ def _nodes(coordinator: Coordinator) -> Reading:
 
 def _jobs(jobs: list[Job], now: float) -> Reading:
     states = Counter(job.state for job in jobs)
-    oldest = min((max(job.submitted_at, job.queued_since) for job in jobs if job.state == "PENDING"), default=now)
+    oldest = min(
+        (max(job.origin.submitted_at, job.places.queued_since) for job in jobs if job.state == "PENDING"), default=now
+    )
     running = [job for job in jobs if job.state in WITH_RANKS]
     shards = dict.fromkeys(SHARD_STATES, 0)
     for status in (status for job in jobs for status in dataset_status(job)):
@@ -77,18 +81,19 @@ def _each_job(jobs: list[Job], now: float) -> Reading:
         "seamark_job_snapshot_ratio": {name: one.share for name, one in safe.items() if one.seconds},
         "seamark_job_spare_warm": {name: float(one.is_spare_warm) for name, one in safe.items()},
         "seamark_job_protection_dropped": {
-            name: float(bool(one.dropped or unsaved(shown[name].disks))) for name, one in safe.items()
+            name: float(bool(one.dropped or unsaved(shown[name].saves.disks))) for name, one in safe.items()
         },
         "seamark_job_resume_differs": {name: float(job.checks.difference is not None) for name, job in shown.items()},
         "seamark_job_waiting_seconds": {
-            name: max(0.0, now - job.waiting_since) if job.waiting_since >= 0 else 0.0 for name, job in shown.items()
+            name: max(0.0, now - job.quorum.waiting_since) if job.quorum.waiting_since >= 0 else 0.0
+            for name, job in shown.items()
         },
     }
 
 
 def _wanted(job: Job) -> int:
     """Returns how many ranks the job should have running, not counting finished or discarded ranks."""
-    return max(0, max(job.spec.min_ranks, len(job.slots)) - len(job.finished | job.discarded))
+    return max(0, max(job.spec.min_ranks, len(job.slots)) - len(job.ranks.finished | job.ranks.discarded))
 
 
 def _alive(job: Job) -> int:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import SubmitJob
 from seamarkd.common.host_clock import this_clock
-from seamarkd.coordinator.model.job import JobRecord, on_clock, over
+from seamarkd.coordinator.model.jobs.record import JobRecord, on_clock, over
 from seamarkd.coordinator.shards.resume import PreviousRun
 from seamarkd.coordinator.storage.job_copies import check, clock_of, copy_path, is_newer, previous_runs, record_in
 from seamarkd.coordinator.storage.store import Store

@@ -57,7 +57,6 @@ from seamarkd.coordinator.commit_queue import Change, can_wait, merge_changes, s
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
 from seamarkd.coordinator.measures import measure
-from seamarkd.coordinator.model.accounts import OPEN
 from seamarkd.coordinator.model.effects import (
     CopyResult,
     DeleteJob,
@@ -68,9 +67,11 @@ from seamarkd.coordinator.model.effects import (
     ToLighthouse,
     with_clock,
 )
-from seamarkd.coordinator.model.job import Job, on_clock
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.notes import add_note
+from seamarkd.coordinator.model.jobs.record import on_clock
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.training.accounts import OPEN
 from seamarkd.coordinator.previous_run import load_previous_run
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.account_table import MOST_RECORDS, TIDY_INTERVAL
@@ -258,7 +259,7 @@ class CoordinatorShell:
 
         Its cause may also keep the coordinator from ending the job normally, or from reporting that.
         """
-        if job.result == why:
+        if job.ending.result == why:
             for route in followers:
                 self._requests.send(Refused(0, "BAD_REQUEST", why, job.spec.name), route)
 
@@ -548,7 +549,7 @@ class CoordinatorShell:
         if not self._has_told_unstored:
             self._has_told_unstored = True
             for job in self.core.jobs.values():
-                add_note(job.notes, f"{UNSTORED} ({error})")
+                add_note(job.texts.notes, f"{UNSTORED} ({error})")
                 self._waiting.extend(self.core.cluster.notify_followers(job))
 
     def _copy_changed(self, batch: list[Persist | DeleteJob], records: list[ShardChanges]) -> None:
@@ -562,7 +563,7 @@ class CoordinatorShell:
             self._copier.changed(name, ended=record.state in ENDED)
         for name in {record.job for record in records} - kept.keys():
             job = self.core.jobs.get(name)
-            if job is not None and job.books:
+            if job is not None and job.data.books:
                 self._copier.changed(name, ended=False)
 
     def _notify_followers(self, name: str) -> None:

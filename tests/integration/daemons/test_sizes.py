@@ -23,7 +23,7 @@ from seamark.checkpointing.marks import Marker
 from seamark.protocol.messages import Cause, Failure, Incident, JobStatus, StoreAddress, SubmitJob
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.remote.client import DaemonClient
 from support.job_specs import job_spec

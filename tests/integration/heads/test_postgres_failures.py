@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Dataset, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.postgres.changes import Statement

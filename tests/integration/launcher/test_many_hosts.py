@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.ports import free_port
-from seamarkd.coordinator.model.slot_index import WHOLE_ROSTERS
+from seamarkd.coordinator.model.jobs.slot_index import WHOLE_ROSTERS
 from support.standalone import Run
 
 pytestmark = pytest.mark.integration

@@ -52,8 +52,8 @@ from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.effects import Probe, ProbeResult, Publish, Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model import effects as coordinator
-from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shell import TICK
 from seamarkd.lighthouse.core import EPOCH_SHIFT, Lighthouse
 from seamarkd.software import SOFTWARE

@@ -31,8 +31,9 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.parts import Origin, Restart
 from support.job_specs import job_spec
 
 SPEC = job_spec(min_nodes=2, max_nodes=2, nproc_per_node=2)
@@ -100,7 +101,9 @@ def coordinator() -> Coordinator:
     made = Coordinator(1)
     for node in ("n0", "n1"):
         made.handle(0.0, node.encode(), NodeHello(node, "i", "ipc:///a", 2, "seamark 0.2.0"))
-    made.jobs["job"] = Job(SPEC, RestartBudget(2), 0.0, state="RUNNING", generation=0, slots=list(SLOTS))
+    made.jobs["job"] = Job(
+        SPEC, Origin(0.0), Restart(RestartBudget(2)), state="RUNNING", generation=0, slots=list(SLOTS)
+    )
     return made
 
 
@@ -150,7 +153,7 @@ def test_an_order_to_stop_may_leave_the_workers_more_time() -> None:
         there = coordinator()
         orders = [message for _, message in sent(there.handle(1.0, b"person", StopJob(1, "job", "enough", grace)))]
         limits[grace] = {order.grace for order in orders if isinstance(order, StopWorkers)}
-        assert there.jobs["job"].stop_deadline == 1.0 + (grace or STOP_GRACE) + NODE_SILENT
+        assert there.jobs["job"].ranks.stop_deadline == 1.0 + (grace or STOP_GRACE) + NODE_SILENT
     assert limits == {0.0: {STOP_GRACE}, 30.0: {30.0}}
 
 

@@ -11,7 +11,7 @@ from seamark.protocol.messages import AbortJob, JobProgress, JobStatus, Note, St
 from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
 from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.common.older_releases import coded_status
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.views.status import job_problem
 from support.coordinator_bench import Bench, spec
 from support.statuses import job
@@ -89,7 +89,7 @@ def test_the_other_hosts_of_a_job_learn_why_it_was_stopped(request_: StopJob, co
     ],
 )
 def test_the_result_of_an_older_coordinator_gives_its_exit_code(state: str, result: str, code: int) -> None:
-    assert code_and_advice(coded_status(job(state=state, result=result)), has_own_cluster=True)[0] == code
+    assert code_and_advice(coded_status(replace(job(state=state), result=result)), has_own_cluster=True)[0] == code
 
 
 WITHOUT = "seamark run --stop-if-different t.py --from-scratch"

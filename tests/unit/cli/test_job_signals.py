@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.codec import encode
-from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob
+from seamark.protocol.messages import INTERRUPTED_BY_USER, OTHER_END, JobSignalled, Message, SignalJob, StopJob
 from seamarkd.cli.run.job_signals import (
     KILL_AFTER,
     MAX_IGNORED,
@@ -21,7 +21,7 @@ from seamarkd.cli.run.job_signals import (
 )
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
-INTERRUPT = StopJob(1, "job", "Ctrl-C", PREEMPTION_GRACE, preempted=True, interrupt=True)
+INTERRUPT = StopJob(1, "job", "Ctrl-C", PREEMPTION_GRACE, preempted=True, interrupt=True, code=INTERRUPTED_BY_USER)
 
 
 def asked(signals: JobSignals, now: float, heard_at: float = 0.0, *, older: bool = False) -> list[Message]:
@@ -35,7 +35,7 @@ def test_sigterm_leaves_time_to_save_and_a_second_one_changes_nothing() -> None:
     assert asked(signals, 1.0) == []
     assert "30 s to save" in signals.received(1.0, signal.SIGTERM)
     (stop,) = asked(signals, 1.0)
-    assert stop == StopJob(1, "job", "seamark run received SIGTERM", PREEMPTION_GRACE, preempted=True)
+    assert stop == StopJob(1, "job", "seamark run received SIGTERM", PREEMPTION_GRACE, preempted=True, code=OTHER_END)
     assert signals.received(1.1, signal.SIGTERM) == ""
     assert asked(signals, 1.1) == []
     assert signals.terminated
@@ -210,9 +210,9 @@ def test_with_sigterm_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twi
     signals.interrupts = False
     for at in [0.0] * terminal + [1.0, 1.001]:
         signals.received(at, signal.SIGINT)
-    assert asked(signals, 1.01) == [StopJob(1, "job", "Ctrl-C")]
+    assert asked(signals, 1.01) == [StopJob(1, "job", "Ctrl-C", code=INTERRUPTED_BY_USER)]
     signals.received(1.5, signal.SIGINT)
-    assert asked(signals, 1.5) == [StopJob(1, "job", "Ctrl-C", no_save=True)]
+    assert asked(signals, 1.5) == [StopJob(1, "job", "Ctrl-C", no_save=True, code=INTERRUPTED_BY_USER)]
     assert asked(signals, 1.6) == []
 
 

@@ -7,7 +7,7 @@ from seamarkd.config.default_suite import has_no_suite
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import SettingsError
 from seamarkd.config.shared_secret import JobKeys, find_secret
-from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
+from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
 
 SRUN = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "1", "SLURM_NODEID": "1"}
 SRUN |= {"SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_STEP_NODELIST": "gpu-[07-10]"}

@@ -11,7 +11,7 @@ from seamark.protocol.messages import StoreAddress
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.loading import host_watch_settings
 from seamarkd.config.settings import SettingsError
-from seamarkd.coordinator.model.job import KILLED, JobRecord, over
+from seamarkd.coordinator.model.jobs.record import KILLED, JobRecord, over
 from seamarkd.standalone_jobs import run_directory_of
 from support.job_specs import job_spec
 

@@ -11,7 +11,7 @@ from seamark.protocol.messages import Dataset, StoreAddress
 from seamarkd.cli.run.command import default_name
 from seamarkd.cli.run.unfinished_run import unfinished_run
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.sqlite import Database
 from support.job_specs import job_spec

@@ -16,7 +16,8 @@ from seamarkd.coordinator.handlers.adoption import (
     decide,
     ended_unseen,
 )
-from seamarkd.coordinator.model.job import JobRecord, State
+from seamarkd.coordinator.model.jobs.parts import State
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from support.copied_jobs import SLOTS, SPEC, STORE, record, roster
 
 BOTH = {"a", "b"}

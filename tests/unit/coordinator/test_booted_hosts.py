@@ -42,8 +42,8 @@ from seamarkd.common.worker_exits import UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lighthouse_events import STORE_PATIENCE
 from seamarkd.coordinator.model.effects import ToLighthouse
-from seamarkd.coordinator.model.job import record
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.record import record
+from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.group import INTRODUCTION_TIME
 from support.agent_bench import NOW, roster, spec, started, to_coordinator, to_lighthouse
@@ -103,7 +103,7 @@ def test_the_node_of_the_store_says_whether_it_still_has_it() -> None:
     (order,) = bench.told(PrepareJob)
     assert order.store
     assert bench.send(StoreReady(order.request, "job", "127.0.0.1", 20000, STORE)) == []
-    assert (bench.job.store, bench.job.next_store_node) == (STORE, "")
+    assert (bench.job.tcp_store.address, bench.job.tcp_store.next_node) == (STORE, "")
 
 
 def test_the_replacement_of_a_lost_store_is_announced_to_the_lighthouse_and_all_nodes() -> None:
@@ -123,14 +123,14 @@ def test_the_replacement_of_a_lost_store_is_announced_to_the_lighthouse_and_all_
 
 def test_a_job_whose_store_is_lost_while_it_starts_begins_again() -> None:
     bench = Bench()
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     bench.hello()
     (order,) = bench.told(PrepareJob)
     assert bench.send(StoreReady(order.request, "job", "127.0.0.1", 20000, STORE)) == []
     assert bench.job.generation == 0
     bench.hello()
     bench.send(StoreReady(order.request, "job", "10.0.0.2", 20400, MOVED))
-    assert (bench.job.generation, bench.job.store, bench.job.next_store_node) == (1, MOVED, "")
+    assert (bench.job.generation, bench.job.tcp_store.address, bench.job.tcp_store.next_node) == (1, MOVED, "")
 
 
 # --- the coordinator: the workers --------------------------------------------------------------------------
@@ -158,7 +158,7 @@ def test_the_surviving_node_continues_in_process_and_takes_over_the_store() -> N
     effects = bench.send(NodeLeft("job", "n0"))
     assert [slot.node for slot in bench.job.slots] == ["n1", "n1"]
     assert [prepare.store for prepare in bench.told(PrepareJob, effects)] == [True]
-    assert bench.job.next_store_node == "n1"
+    assert bench.job.tcp_store.next_node == "n1"
     bench.hello("n0")
     assert rosters(bench.said)[-1].placement == 2
     assert [slot.node for slot in bench.job.slots] == ["n0", "n0", "n1", "n1"]
@@ -176,7 +176,7 @@ def test_under_the_other_policies_all_are_restarted(policy: str) -> None:
 
 def test_a_job_that_was_starting_waits_for_its_nodes() -> None:
     bench = Bench(max_restarts=0)
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     restarted(bench)
     bench.core.tick(bench.now + 0.1)
     assert bench.job.state == "STARTING"
@@ -251,7 +251,7 @@ def test_ranks_without_a_store_trigger_a_check_and_finally_a_restart() -> None:
     bench.now += STORE_PATIENCE / 2
     bench.core.from_lighthouse(bench.now, without_a_store(3))
     assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 1)
-    assert "the job's TCPStore does not answer" in bench.job.sentence
+    assert "the job's TCPStore does not answer" in bench.job.texts.sentence
 
 
 def test_a_job_whose_ranks_only_wait_makes_no_progress() -> None:
@@ -316,7 +316,7 @@ def test_a_job_is_restarted_if_none_of_its_ranks_is_left() -> None:
     assert bench.job.state == "RESTARTING"
     bench.hello("n0")
     bench.hello("n1")
-    bench.send(WorkersStopped(bench.job.request, "job", 0))
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0))
     (order,) = [prepare for prepare in bench.told(PrepareJob) if prepare.store]
     bench.send(StoreReady(order.request, "job", "127.0.0.1", 20000, STORE))
     start_all(bench)
@@ -345,4 +345,4 @@ def test_a_rank_with_an_unknown_exit_status_does_not_count_as_finished(status: i
     assert leased.lease is not None
     bench.send(CompleteShard(3, "job", "job/0", consumer, "set", 0, leased.lease.lease_id))
     bench.exit(0, status, replacement="" if finished else "next")
-    assert bench.job.finished == ({"job/0"} if finished else set())
+    assert bench.job.ranks.finished == ({"job/0"} if finished else set())

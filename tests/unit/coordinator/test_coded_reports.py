@@ -43,8 +43,8 @@ from seamarkd.common.detectors import bad_step_in, code_of, is_own
 from seamarkd.common.older_releases import coded_abort, coded_note
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.job import record
-from seamarkd.coordinator.model.notes import MOST_NOTES
+from seamarkd.coordinator.model.jobs.notes import MOST_NOTES
+from seamarkd.coordinator.model.jobs.record import record
 from support.coordinator_bench import Bench, restarted
 
 WHO = "job", "job/0", "g0r0"
@@ -180,19 +180,19 @@ def bench():
 )
 def test_the_job_knows_whether_its_own_bucket_has_failed(bench, message, has_failed):
     bench.send(message)
-    assert bench.job.bucket_failed_in == (0 if has_failed else -1)
+    assert bench.job.outages.bucket_failed_in == (0 if has_failed else -1)
 
 
 @pytest.mark.parametrize(("kind", "generation"), [(BucketUnreachableError, 0), (StoreError, 0), (ValueError, -1)])
 def test_an_uncaught_error_of_the_bucket_counts_without_a_report(bench, kind, generation):
     bench.send(WorkerExited(0, "job", 0, "job/0", "g0r0", 1, False, False, False, "", "/log", log_of(kind(OUTAGE)), 0))
-    assert bench.job.bucket_failed_in == generation
+    assert bench.job.outages.bucket_failed_in == generation
 
 
 def test_coded_notes_have_the_texts_of_the_notes(bench):
     for number in range(MOST_NOTES + 5):
         bench.send(RankReport(*WHO, Note(f"{number} " + "x" * 3_000, advice.NOT_PROTECTED)))
-    assert [note.text for note in bench.job.coded_notes] == bench.job.notes[:MOST_NOTES]
+    assert [note.text for note in bench.job.texts.coded_notes] == bench.job.texts.notes[:MOST_NOTES]
     (listed,) = bench.core.status(bench.now, 1).jobs
     assert [note.text for note in listed.coded_notes] == listed.notes[:MOST_NOTES]
 
@@ -200,14 +200,14 @@ def test_coded_notes_have_the_texts_of_the_notes(bench):
 def test_only_the_notes_of_older_releases_are_searched(bench):
     text = f"not protected: it may be another run{run_with(OPTIONS)}"
     bench.send(RankReport(*WHO, Note(text, advice.OTHER_NOTE)))
-    assert bench.job.coded_notes == restarted(bench).job.coded_notes == []
+    assert bench.job.texts.coded_notes == restarted(bench).job.texts.coded_notes == []
 
     later = Coordinator(9)
     later.restore(bench.now, [(replace(record(bench.job), has_codes=False), [])])
-    assert later.jobs["job"].coded_notes == [Note(text, advice.NOT_PROTECTED, OPTIONS)]
+    assert later.jobs["job"].texts.coded_notes == [Note(text, advice.NOT_PROTECTED, OPTIONS)]
 
     bench.send(SharedState(*WHO, 0, "", notice="start the later one with --env SEAMARK_TRAINER_DIR=/out"))
-    assert [note.code for note in bench.job.coded_notes] == [advice.FOR_NEXT_JOB]
+    assert [note.code for note in bench.job.texts.coded_notes] == [advice.FOR_NEXT_JOB]
 
 
 def test_a_note_that_was_cut_within_its_options_suggests_none():

@@ -11,7 +11,7 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import LATE
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.user_requests import SCRIPT, difference
-from seamarkd.coordinator.model.job import record
+from seamarkd.coordinator.model.jobs.record import record
 from support.job_specs import job_spec
 
 
@@ -40,7 +40,7 @@ class Hosts:
         return answer
 
     def submission(self) -> str:
-        return self.core.jobs["4711"].submission
+        return self.core.jobs["4711"].origin.submission
 
     def stop(self, now: float = 0.0) -> None:
         self.core.handle(now, b"a", StopJob(9, "4711", "enough"))

@@ -11,8 +11,8 @@ import pytest
 from seamark._base.environment import DRILL, DrillStage
 from seamark.protocol.messages import DrillReport, SharedState, WorkerExited
 from seamarkd.common.detectors import is_planned
-from seamarkd.coordinator.model.drill import ENDED_FIRST
-from seamarkd.coordinator.model.job import JobRecord, record, restored
+from seamarkd.coordinator.model.failures.drill import ENDED_FIRST
+from seamarkd.coordinator.model.jobs.record import JobRecord, record, restored
 from support.coordinator_bench import Bench
 
 
@@ -47,7 +47,7 @@ def test_a_drill_is_a_planned_restart_without_a_charge(policy: str, exits: list[
         end(bench, rank, status)
     bench.all_stopped()
 
-    assert (job.state, job.generation, job.budget.spent, job.progress.faults) == ("STARTING", 1, [], [])
+    assert (job.state, job.generation, job.restart.budget.spent, job.restart.progress.faults) == ("STARTING", 1, [], [])
     ((failure,),) = (incident.failures for incident in job.incidents.incidents)
     assert is_planned(failure)
     assert (failure.rank, failure.cause.text) == (1, "drill: rank 1 was killed on purpose after 11 steps")
@@ -65,7 +65,7 @@ def test_a_kill_after_the_drill_is_a_failure() -> None:
         bench.core.tick(bench.now)
         bench.start_workers()
     assert [incident.failures[0].cause.kind for incident in bench.job.incidents.incidents] == ["injected", "signal"]
-    assert (bench.job.budget.remaining, stage(bench)) == (0, DrillStage.OVER)
+    assert (bench.job.restart.budget.remaining, stage(bench)) == (0, DrillStage.OVER)
 
 
 def test_a_rank_withdraws_a_report_that_was_not_answered() -> None:
@@ -74,7 +74,10 @@ def test_a_rank_withdraws_a_report_that_was_not_answered() -> None:
     report(bench, 1, DrillReport(0, 11, "the agent has not answered"))
     end(bench, 1, -signal.SIGKILL)
     bench.all_stopped()
-    assert (bench.job.state, bench.job.notes) == ("FAILED", ["there is no drill, because the agent has not answered"])
+    assert (bench.job.state, bench.job.texts.notes) == (
+        "FAILED",
+        ["there is no drill, because the agent has not answered"],
+    )
 
 
 def test_a_peer_does_not_call_off_a_drill_that_has_begun() -> None:
@@ -82,18 +85,18 @@ def test_a_peer_does_not_call_off_a_drill_that_has_begun() -> None:
     report(bench, 1, DrillReport(1, 11))
     report(bench, 0, DrillReport(0, 0, "the run is not protected"))
     end(bench, 1, -signal.SIGKILL)
-    assert (bench.job.state, bench.job.notes) == ("RESTARTING", [])
+    assert (bench.job.state, bench.job.texts.notes) == ("RESTARTING", [])
 
 
 def test_a_job_that_ends_first_says_so() -> None:
     bench = started()
     end(bench, 0, 1)
     bench.all_stopped()
-    assert bench.job.notes == [ENDED_FIRST]
+    assert bench.job.texts.notes == [ENDED_FIRST]
 
 
 def test_the_next_coordinator_knows_of_the_drill() -> None:
     bench = started()
     report(bench, 1, DrillReport(1, 11))
     stored = msgspec.json.decode(msgspec.json.encode(record(bench.job)), type=JobRecord)
-    assert restored(bench.now, stored, []).drill == bench.job.drill
+    assert restored(bench.now, stored, []).restart.drill == bench.job.restart.drill

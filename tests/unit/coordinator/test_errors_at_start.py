@@ -24,4 +24,4 @@ def test_an_error_before_the_first_step_names_its_node(nodes: int, status: int, 
     bench.now = 1.0
     bench.send(JobProgress("job", {"job/1": steps}, {}))
     bench.send(WorkerExited(0, "job", 0, "job/1", "g0r1", status, False, False, False, "", "/log", [], 0, node="n0"))
-    assert bench.job.sentence.startswith(said)
+    assert bench.job.texts.sentence.startswith(said)

@@ -35,8 +35,8 @@ def test_the_last_save_of_a_job_that_is_ending_can_be_skipped() -> None:
     bench = running()
     bench.send(StopJob(2, "job", "first"))
     bench.send(StopJob(3, "job", "second", no_save=True))
-    assert [(order.request, order.no_save) for order in bench.told(StopWorkers)] == [(bench.job.request, True)]
-    assert bench.job.result == "stopped: first"
+    assert [(order.request, order.no_save) for order in bench.told(StopWorkers)] == [(bench.job.ranks.request, True)]
+    assert bench.job.ending.result == "stopped: first"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_waiting_job_ends_only_after_its_former_nodes_have_saved() -> None:
     bench = restart_on_unhealthy_node("shm: full", standalone=False)
     assert bench.job.state == "PENDING"
     bench.send(StopJob(2, "job", "enough"))
-    assert [order.request for order in bench.told(StopWorkers)] == [bench.job.request]
+    assert [order.request for order in bench.told(StopWorkers)] == [bench.job.ranks.request]
     assert bench.job.state == "STOPPING"
     bench.all_stopped()
     assert bench.job.state == "CANCELLED"

@@ -3,9 +3,9 @@
 from seamark.protocol.authority import refusal
 from seamark.protocol.messages import FollowJob, FoundStates, SaveReport, StopJob
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
-from seamarkd.coordinator.model.job import record, restored
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.saves import Disk, Training, last_lines, take_found, take_report
+from seamarkd.coordinator.model.jobs.record import record, restored
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.training.saves import Disk, Training, last_lines, take_found, take_report
 from support.coordinator_bench import Bench
 
 FOUND = FoundStates([SaveReport("/d/loop-1", 8, found=True)], is_resumed=True)

@@ -29,9 +29,9 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE
 from seamarkd.common.last_lines import NO_PROGRESS
-from seamarkd.coordinator.model.fault_causes import kind_of
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.restart_limits import LONG_RUN, OUTAGES, REPORT_TIMEOUT
+from seamarkd.coordinator.model.failures.fault_causes import kind_of
+from seamarkd.coordinator.model.failures.restart_limits import LONG_RUN, OUTAGES, REPORT_TIMEOUT
+from seamarkd.coordinator.model.jobs.status import status
 from support.coordinator_bench import Bench
 from support.proofs import seeds
 
@@ -82,7 +82,7 @@ class Training:
                 place = Whereabouts(rank, [f"t.py:{20 + rank} in train"], call, {"0": Joined(2 - rank, "all_reduce")})
                 bench.send(Timeline("job", f"job/{rank}", incarnation, iteration, iteration, Stamps(), place))
         if cause.kind == "signal" and self.job.state == "RUNNING":
-            bench.exit(1, -cause.status, replacement=f"new{self.faults}" if self.job.budget.remaining else "")
+            bench.exit(1, -cause.status, replacement=f"new{self.faults}" if self.job.restart.budget.remaining else "")
         if self.job.state == "RUNNING":
             self._iteration += 1
             self._quorum()
@@ -96,8 +96,8 @@ class Training:
         bench = self.bench
         while self.job.state in ("RESTARTING", "STOPPING"):
             self.deliver_reports()
-            if self.job.restart_at:
-                bench.now = self.job.restart_at
+            if self.job.restart.at:
+                bench.now = self.job.restart.at
                 bench.core.tick(bench.now)
             else:
                 bench.all_stopped()
@@ -132,13 +132,13 @@ def test_three_faults_replace_the_processes_and_the_fourth_ends_the_job(causes: 
     training = Training()
     assert training.until_given_up(*causes, steps=3) == 4
     assert (training.job.state, training.job.generation) == ("FAILED", 1)
-    assert training.job.result == f"4 faults without progress, also in new processes; first cause: {named}"
+    assert training.job.ending.result == f"4 faults without progress, also in new processes; first cause: {named}"
 
 
 def test_the_traceback_of_the_first_exception_is_shown() -> None:
     training = Training()
     training.until_given_up(raised("KeyError: 1"), raised())
-    assert training.job.log_tail[-2:] == [
+    assert training.job.ending.log_tail[-2:] == [
         '  File "/env/site-packages/torch/nn/x.py", line 1, in forward',
         "KeyError: 1",
     ]
@@ -147,14 +147,14 @@ def test_the_traceback_of_the_first_exception_is_shown() -> None:
 def test_kills_at_the_same_step_use_up_the_restarts_however_long_each_run_takes() -> None:
     training = Training(max_restarts=3)
     assert training.until_given_up(KILL, lasted=2 * LONG_RUN, steps=50) == 4
-    assert "the 3 restarts of --max-restarts are used up" in training.job.result
+    assert "the 3 restarts of --max-restarts are used up" in training.job.ending.result
 
 
 @pytest.mark.parametrize("cause", [OUTAGE, STORE])
 def test_what_may_be_an_outage_is_tried_much_longer(cause: Cause) -> None:
     training = Training()
     assert training.until_given_up(cause, most=2 * OUTAGES) == OUTAGES + 1
-    assert ("store.log" if cause is STORE else "ConnectionRefusedError") in training.job.result
+    assert ("store.log" if cause is STORE else "ConnectionRefusedError") in training.job.ending.result
 
 
 def test_a_script_with_a_limit_of_its_own_is_not_given_up() -> None:
@@ -169,7 +169,7 @@ def test_a_script_with_a_limit_of_its_own_is_not_given_up() -> None:
 def test_saving_the_same_again_is_no_progress(saving: dict[str, Any]) -> None:
     training = Training()
     assert training.until_given_up(raised("KeyError: 1"), raised(), most=9, steps=5, **saving) <= 6
-    assert "first cause: rank 1 raised KeyError" in training.job.result
+    assert "first cause: rank 1 raised KeyError" in training.job.ending.result
 
 
 def test_the_steps_of_a_second_training_count_below_those_of_the_first() -> None:
@@ -235,17 +235,17 @@ def test_a_fault_that_repeats_does_not_hide_the_news_of_an_upgrade() -> None:
     training = Training()
     for step in (1, 2, 3):
         # The ranks have come together once more while the restart on the new Seamark begins.
-        training.job.new_keepers = step == 3
+        training.job.software.new_keepers = step == 3
         training.fail(raised(), saved_step=10 * step)
-    assert training.job.notice == ""
+    assert training.job.texts.notice == ""
 
 
 def test_a_fault_that_repeats_in_a_job_that_gets_further_is_named_in_a_notice() -> None:
     training = Training()
     for step in (1, 2, 3):
-        assert training.job.notice == ""
+        assert training.job.texts.notice == ""
         training.fail(raised(), saved_step=10 * step)
-    assert "keeps recurring: rank 1 raised TypeError: no, at t.py:7 in train." in training.job.notice
+    assert "keeps recurring: rank 1 raised TypeError: no, at t.py:7 in train." in training.job.texts.notice
 
 
 def test_the_status_says_when_ranks_only_restart() -> None:
@@ -392,7 +392,7 @@ def test_a_script_that_uses_the_library_wrongly_is_not_started_again() -> None:
     bench.run(wrapped=False)
     said = "[rank0]: seamark.inprocess.exceptions.RestartError: a process group is initialised already"
     end_process(bench, 0, 1, [*RAISED[:2], said])
-    assert bench.job.result.endswith("by a mistake that a restart can't correct")
+    assert bench.job.ending.result.endswith("by a mistake that a restart can't correct")
 
 
 def test_connection_errors_and_timeouts_count_as_outages_and_other_errors_do_not() -> None:
@@ -410,7 +410,7 @@ def test_faults_of_processes_that_are_being_replaced_do_not_count(monkeypatch: p
             training.fail(raised(), steps=3)
     assert training.job.state == "RESTARTING"
     training.fail(raised(), steps=3)
-    assert (training.job.state, training.job.generation, len(training.job.progress.faults)) == ("RUNNING", 1, 3)
+    assert (training.job.state, training.job.generation, len(training.job.restart.progress.faults)) == ("RUNNING", 1, 3)
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.effects import DeleteJob, Persist, with_clock
-from seamarkd.coordinator.model.job import JobRecord, on_clock, restored
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.record import JobRecord, on_clock, restored
+from seamarkd.coordinator.model.jobs.status import status
 from support.stored_records import record
 
 OLD = HostClock("old", 1_000_000.0)
@@ -33,7 +33,7 @@ def test_a_job_goes_on_with_its_budget_and_its_time(booted: float) -> None:
     kept = written(submitted_at=10 * HOUR - 600.0, spent=[10 * HOUR - 3_500.0, 10 * HOUR - 300.0])
     job = restored(now, on_clock(kept, HostClock("new", OLD.unix_offset + booted)), [])
     assert status(job, now).running_for == pytest.approx(600.0)
-    assert [now - at for at in job.budget.spent] == pytest.approx([3_500.0, 300.0])
+    assert [now - at for at in job.restart.budget.spent] == pytest.approx([3_500.0, 300.0])
 
 
 def test_a_clock_that_is_set_changes_nothing_within_a_boot() -> None:

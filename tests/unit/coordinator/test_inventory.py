@@ -24,7 +24,7 @@ from seamark.protocol.messages import (
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN
 from seamarkd.coordinator.model.effects import Persist, ToLighthouse
-from seamarkd.coordinator.model.job import restored
+from seamarkd.coordinator.model.jobs.record import restored
 from support.copied_jobs import SLOTS, SPEC, record, roster
 from support.job_specs import job_spec
 from support.restored_head import Head, sent
@@ -55,7 +55,7 @@ def test_a_job_that_no_node_has_is_not_started_again() -> None:
     assert not sent(effects, PrepareJob)
     job = head.core.jobs["job"]
     assert job.state == "FAILED"
-    assert job.result.startswith(ENDED_UNSEEN)
+    assert job.ending.result.startswith(ENDED_UNSEEN)
 
 
 def test_a_job_that_only_the_nodes_know_is_taken_over_as_a_new_one() -> None:
@@ -75,7 +75,7 @@ def test_another_run_of_an_ended_job_is_taken_over() -> None:
     assert [job.state for job in head.core.status(head.now, 1).jobs] == ["RUNNING"]
     assert sent(head.send("user", FollowJob(2, "job")), JobStatus)[0].state == "RUNNING"
     head.pass_time()
-    assert (head.core.jobs["job"].state, head.core.jobs["job"].submission) == ("RUNNING", "first")
+    assert (head.core.jobs["job"].state, head.core.jobs["job"].origin.submission) == ("RUNNING", "first")
 
 
 def test_an_earlier_run_does_not_replace_a_later_one_that_has_ended_since() -> None:
@@ -84,7 +84,7 @@ def test_an_earlier_run_does_not_replace_a_later_one_that_has_ended_since() -> N
     head.core.jobs["job"] = restored(head.now, replace(record("SUCCEEDED"), submission="later", unconfirmed=False), [])
     effects = head.hello("a", roster("job/0"))
     head.pass_time()
-    assert head.core.jobs["job"].submission == "later"
+    assert head.core.jobs["job"].origin.submission == "later"
     assert [order.final for order in sent(effects, StopWorkers)] == [True], "no rank of the earlier run may go on"
 
 
@@ -92,7 +92,7 @@ def test_a_newer_run_is_not_stopped_for_one_that_has_left_the_node() -> None:
     head = Head(replace(record("SUCCEEDED"), submission="earlier", former_nodes=["a"]))
     effects = [*head.hello("a", roster("job/0")), *head.hello("b", roster("job/1")), *head.pass_time()]
     assert not sent(effects, StopWorkers)
-    assert head.core.jobs["job"].submission == "first"
+    assert head.core.jobs["job"].origin.submission == "first"
 
 
 def test_a_job_that_is_pending_in_the_copy_continues_where_it_already_runs() -> None:

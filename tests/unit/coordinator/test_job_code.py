@@ -6,7 +6,7 @@ from typing import Any
 
 from seamark.protocol.messages import CodeAccepted, JobCode, PrepareJob, StopWorkers, StoreReady
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job_code import MIXED, MOST_FILE_NOTES
+from seamarkd.coordinator.model.jobs.code import MIXED, MOST_FILE_NOTES
 from support.coordinator_bench import STORE, Bench, restarted, start_all
 
 
@@ -16,7 +16,7 @@ def report(bench: Bench, node: str, **fields: Any) -> list[CodeAccepted]:
 
 
 def store_ready(bench: Bench) -> None:
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
 
 
 def begun(*digests: str) -> Bench:
@@ -35,8 +35,8 @@ def start(bench: Bench, *digests: str) -> None:
 
 
 def test_hosts_that_begin_a_job_may_have_different_releases_and_the_user_is_told() -> None:
-    assert begun("a", "a").job.notes == []
-    assert begun("a", "b").job.notes == [MIXED]
+    assert begun("a", "a").job.texts.notes == []
+    assert begun("a", "b").job.texts.notes == [MIXED]
 
 
 def test_a_node_with_a_seamark_that_the_job_began_with_joins_also_after_a_restart_of_the_coordinator() -> None:
@@ -56,23 +56,23 @@ def test_another_seamark_restarts_all_ranks_once_with_new_keepers_and_costs_no_r
     bench = begun("a", "a")
     assert report(bench, "n1", asks="b") == []
     assert [order.final for order in bench.told(StopWorkers)] == [True, True]
-    assert "node n1 has different Seamark code than this job started with" in bench.job.notes[0]
+    assert "node n1 has different Seamark code than this job started with" in bench.job.texts.notes[0]
     assert report(bench, "n1", asks="b") == []
     assert bench.said == []
     bench.all_stopped()
     assert len(bench.told(PrepareJob)) == 2
     # The other host is not upgraded yet.
     start(bench, "a", "b")
-    assert bench.job.budget.spent == []
+    assert bench.job.restart.budget.spent == []
 
 
 def test_restarts_before_the_upgrade_no_longer_count() -> None:
     bench = Bench(max_restarts=1)
     start(bench, "a")
     bench.exit(0, -9, replacement="new")
-    assert bench.job.budget.remaining == 0
+    assert bench.job.restart.budget.remaining == 0
     report(bench, "n0", asks="b")
-    assert bench.job.budget.remaining == 1
+    assert bench.job.restart.budget.remaining == 1
 
 
 def test_a_restarted_coordinator_repeats_the_order_to_end_the_keepers() -> None:
@@ -101,7 +101,7 @@ def test_a_file_that_differs_between_hosts_is_named_once_with_the_hosts() -> Non
     report(bench, "n1", sources={"train.py": "1", "model.py": "1", "only_here.py": "1"})
     report(bench, "n0", sources={"train.py": "1", "model.py": "2"})
     report(bench, "n2", sources={"train.py": "1", "model.py": "3"})
-    (note,) = bench.job.notes
+    (note,) = bench.job.texts.notes
     assert note.startswith("not the same on the hosts n0 and n1: model.py. ")
 
 
@@ -109,5 +109,5 @@ def test_many_edits_leave_room_for_other_notes() -> None:
     bench = begun("a")
     for count in range(1, 60):
         report(bench, "n0", changed=[f"{number:02}.py" for number in range(count)])
-    assert len(bench.job.notes) == MOST_FILE_NOTES
-    assert bench.job.notes[1].startswith("changed since the job began: 01.py. ")
+    assert len(bench.job.texts.notes) == MOST_FILE_NOTES
+    assert bench.job.texts.notes[1].startswith("changed since the job began: 01.py. ")

@@ -42,7 +42,7 @@ from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.nodes import SILENT_KEPT
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import record
+from seamarkd.coordinator.model.jobs.record import record
 from support.coordinator_bench import (
     MOVED,
     STORE,
@@ -105,30 +105,30 @@ def test_a_job_without_a_wrapper_is_restarted_on_nodes_with_room() -> None:
     bench.hello("n2")
     lose_node(bench, "n1")
     assert bench.job.state == "RESTARTING"
-    assert "node n1 is lost" in bench.job.sentence
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"node")
+    assert "node n1 is lost" in bench.job.texts.sentence
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"node")
     assert (bench.job.state, bench.job.generation) == ("STARTING", 1)
     assert places(bench) == {0: "n0", 1: "n0", 2: "n2", 3: "n2"}
-    assert bench.job.store == STORE, "its node is there"
+    assert bench.job.tcp_store.address == STORE, "its node is there"
 
 
 def test_a_restart_without_the_store_s_node_starts_another() -> None:
     bench = wide(2, wrapped=False)
     lose_node(bench, "n0")
-    bench.said = bench.send(WorkersStopped(bench.job.request, "job", 0))
+    bench.said = bench.send(WorkersStopped(bench.job.ranks.request, "job", 0))
     (order,) = bench.told(PrepareJob)
     assert order.store
     assert places(bench) == {0: "n1", 1: "n1"}
     bench.send(StoreReady(order.request, "job", "127.0.0.1", 20100, MOVED))
-    assert (bench.job.generation, bench.job.store_node) == (1, "n1")
+    assert (bench.job.generation, bench.job.tcp_store.node) == (1, "n1")
 
 
 def test_below_the_minimum_a_job_waits_for_nodes_and_starts_when_they_come() -> None:
     bench = wide(2, wrapped=False, min_nodes=2)
     lose_node(bench, "n1")
-    bench.send(WorkersStopped(bench.job.request, "job", 0))
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0))
     assert bench.job.state == "PENDING"
-    assert "waits for 2 nodes" in bench.job.sentence
+    assert "waits for 2 nodes" in bench.job.texts.sentence
     bench.hello("n5")
     assert (bench.job.state, places(bench)) == ("STARTING", {0: "n0", 1: "n0", 2: "n5", 3: "n5"})
 
@@ -145,7 +145,7 @@ def test_a_job_that_lost_a_node_for_good_ends_well_and_says_so() -> None:
     lose_node(bench, "n1")
     for rank in (0, 1):
         bench.exit(rank, 0, completed=True)
-    assert bench.job.result == "2 of 4 ranks completed, 2 were lost and had no replacement"
+    assert bench.job.ending.result == "2 of 4 ranks completed, 2 were lost and had no replacement"
 
 
 def test_a_node_that_is_lost_once_all_have_completed_is_not_waited_for() -> None:
@@ -155,7 +155,7 @@ def test_a_node_that_is_lost_once_all_have_completed_is_not_waited_for() -> None
         bench.exit(rank, 0, completed=True)
     for number, rank in enumerate((2, 3)):
         bench.core.from_lighthouse(bench.now, lost_node("n1", rank, number + 2))
-    assert (bench.job.outcome, bench.job.result) == ("SUCCEEDED", "all 4 ranks completed")
+    assert (bench.job.ending.outcome, bench.job.ending.result) == ("SUCCEEDED", "all 4 ranks completed")
 
 
 def test_a_node_that_is_lost_between_two_wrapped_calls_is_missed_in_the_second() -> None:
@@ -170,7 +170,7 @@ def test_a_node_that_is_lost_between_two_wrapped_calls_is_missed_in_the_second()
 def test_a_node_that_comes_while_a_job_starts_is_taken_once_it_runs(wrapped: bool) -> None:
     bench = Bench(nodes=1, min_nodes=1, max_nodes=2, policy="replace" if wrapped else "any-failed")
     bench.hello("n1")
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     start_all(bench, wrapped=wrapped)
     bench.core.tick(bench.now)
     assert (len(bench.job.slots) == 4) if wrapped else (bench.job.state == "RESTARTING")
@@ -185,7 +185,7 @@ def test_leftovers_of_an_ended_job_are_stopped_when_their_node_returns() -> None
     bench.hello("n1")
     assert [order.final for order in bench.told(StopWorkers)] == [True]
     bench.send(SubmitJob(8, bench.spec, "again"), b"operator")
-    assert "n1" in bench.job.former_nodes or places(bench)[3] == "n1"
+    assert "n1" in bench.job.places.former_nodes or places(bench)[3] == "n1"
 
 
 def test_a_node_that_has_nothing_left_of_an_ended_job_is_told_of_it_no_more() -> None:
@@ -229,7 +229,7 @@ def test_the_policy_decides_whether_a_job_grows_onto_a_new_node(policy: str) -> 
     bench.hello("n1")
     if policy == "any-failed":
         assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 0)
-        bench.send(WorkersStopped(bench.job.request, "job", 0))
+        bench.send(WorkersStopped(bench.job.ranks.request, "job", 0))
     grown = {0: "n0", 1: "n0", 2: "n1", 3: "n1"}
     assert places(bench) == ({0: "n0", 1: "n0"} if policy == "min-healthy" else grown)
     assert bench.job.generation == (1 if policy == "any-failed" else 0)
@@ -249,7 +249,7 @@ def test_min_healthy_counts_nodes_or_ranks(group: str, restarted: bool) -> None:
     bench = wide(2, policy="min-healthy", worker_group=group)
     bench.exit(0, 1)
     assert bench.job.state == "RUNNING"
-    assert ("1 worker group continues" if group == "node" else "3 worker groups continue") in bench.job.sentence
+    assert ("1 worker group continues" if group == "node" else "3 worker groups continue") in bench.job.texts.sentence
     bench.exit(3, 1)
     assert bench.job.state == ("RESTARTING" if restarted else "RUNNING")
     assert bench.job.process_restarts == int(restarted)
@@ -260,14 +260,14 @@ def test_min_healthy_restarts_on_all_nodes_and_succeeds_with_the_minimum() -> No
     bench.exit(0, 1)
     bench.exit(1, 1, discarded=True)
     bench.exit(2, 1)
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"node")
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"node")
     assert (bench.job.generation, len(bench.job.slots)) == (1, 4)
     start_all(bench)
     bench.exit(0, 1)
     bench.exit(1, 1, discarded=True)
     for rank in (2, 3):
         bench.exit(rank, 0, completed=True)
-    assert (bench.job.outcome, bench.job.result) == (
+    assert (bench.job.ending.outcome, bench.job.ending.result) == (
         "SUCCEEDED",
         "2 of 4 ranks completed, 1 was discarded by its rank assignment, 1 was lost and had no replacement",
     )
@@ -281,7 +281,7 @@ def test_min_healthy_ends_what_comes_back_with_a_lost_node_and_uses_it_when_all_
     assert [order.final for order in bench.told(StopWorkers)] == [True]
     bench.exit(0, 1)
     assert bench.job.state == "RESTARTING"
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"node")
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"node")
     assert (bench.job.generation, places(bench)[3]) == (1, "n1")
 
 
@@ -302,7 +302,7 @@ def test_min_healthy_restores_a_lost_node_that_is_in_the_next_quorum() -> None:
     quorum = QuorumEvent("job", RANKS, 1, 9, 7, 0, 5, 1, members, 0.0, 4, [])
     bench.core.from_lighthouse(bench.now, EventBeat(1, {"job": 8}, {}))
     bench.core.from_lighthouse(bench.now, Snapshot(0, "job", 1, 9, [], [quorum], False, ""))
-    assert (bench.job.failed, places(bench)[3], bench.job.former_nodes) == (set(), "n1", set())
+    assert (bench.job.ranks.failed, places(bench)[3], bench.job.places.former_nodes) == (set(), "n1", set())
 
 
 def test_an_exit_that_a_node_reports_after_its_places_were_given_away_changes_nothing() -> None:
@@ -323,7 +323,12 @@ def test_the_placement_of_a_job_survives_a_coordinator_restart() -> None:
     again = Coordinator(2)
     again.restore(100.0, [(record(bench.job), [])])
     job = again.jobs["job"]
-    assert (job.slots, job.placement, job.former_nodes, job.most_ranks) == (bench.job.slots, 1, {"n1"}, 4)
+    assert (job.slots, job.places.placement, job.places.former_nodes, job.places.most_ranks) == (
+        bench.job.slots,
+        1,
+        {"n1"},
+        4,
+    )
 
 
 def test_a_node_that_falls_silent_while_a_job_starts_on_it_is_not_waited_for() -> None:
@@ -332,7 +337,7 @@ def test_a_node_that_falls_silent_while_a_job_starts_on_it_is_not_waited_for() -
     bench.hello("n0")
     bench.core.tick(bench.now)
     assert bench.job.state == "RESTARTING"
-    bench.send(WorkersStopped(bench.job.request, "job", 0))
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0))
     assert places(bench) == {0: "n0", 1: "n0"}
 
 
@@ -371,7 +376,7 @@ def test_workers_continue_on_an_unhealthy_node_until_a_full_restart_moves_them()
     bench.exit(2, 1)
     assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 1), "it is no host that goes away"
     for route in (b"node", b"n1"):
-        bench.send(WorkersStopped(bench.job.request, "job", 0), route)
+        bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), route)
     assert places(bench)[3] == "n2"
 
 
@@ -384,10 +389,10 @@ def test_a_restart_for_a_draining_node_is_not_charged(first: str) -> None:
     else:
         lose_node(bench, "n1")
     assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 0)
-    assert ("rank 2 exited with code 143" if first == "exit" else "node n1 drains: spot") in bench.job.sentence
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"node")
+    assert ("rank 2 exited with code 143" if first == "exit" else "node n1 drains: spot") in bench.job.texts.sentence
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"node")
     assert bench.job.state == "RESTARTING", "its checkpoint is waited for"
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"n1")
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"n1")
     assert places(bench) == {0: "n0", 1: "n0"}
 
 
@@ -442,7 +447,7 @@ def test_a_late_start_report_is_also_ignored_if_the_agent_introduces_itself_in_b
 
 def test_a_job_runs_if_the_last_node_that_it_waits_for_is_lost_and_grows_when_that_is_back() -> None:
     bench = Bench(nodes=2, min_nodes=2, max_nodes=2)
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     for rank in (0, 1):
         bench.send(WorkerStarted(0, "job", 0, f"job/{rank}", f"i{rank}", 1, 0.0, "", "n0"))
     bench.send(WorkerRegistered("job", "job/0", "i0"))
@@ -472,7 +477,7 @@ def test_after_a_restart_moved_ranks_are_announced_only_if_their_job_runs(stops:
     lose_node(bench, "n1")
     if stops:
         bench.send(StopJob(2, "job", "enough"))
-    assert bench.job.placement
+    assert bench.job.places.placement
     assert len(rosters(restarted(bench).core.tick(bench.now))) == (0 if stops else 1)
 
 
@@ -480,10 +485,10 @@ def test_a_node_with_only_the_store_gets_its_roster_also_if_it_comes_before_the_
     bench = wide(2)
     bench.hello("n2")
     lose_node(bench, "n0")
-    assert (bench.job.store_node, places(bench)[0]) == ("n0", "n2")
+    assert (bench.job.tcp_store.node, places(bench)[0]) == ("n0", "n2")
     bench.hello("n0")
     assert bench.told(Roster) == []
-    bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.roster_request))
+    bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.ranks.roster_request))
     (answer,) = bench.told(BeatAnswer, bench.send(Beat("n0", "i", 1)))
     assert not answer.known, "it has to introduce itself again"
     bench.hello("n0")
@@ -512,7 +517,7 @@ def test_empty_slots_of_a_draining_node_move_elsewhere() -> None:
     bench.send(NodeLeft("job", "n1"))
     assert places(bench)[3] == "n2"
     bench.send(NodeLeft("job", "n1"))
-    assert bench.job.placement == 1
+    assert bench.job.places.placement == 1
 
 
 def test_a_node_without_a_slot_in_a_job_cannot_speak_for_it() -> None:
@@ -521,26 +526,26 @@ def test_a_node_without_a_slot_in_a_job_cannot_speak_for_it() -> None:
         AbortJob("job", "job/0", "i", "why"),
         SharedState("job", "job/0", "i", 1, "{}"),
         WorkerRegistered("job", "job/0", "i"),
-        PrepareFailed(bench.job.request, "job", "why"),
-        StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE),
+        PrepareFailed(bench.job.ranks.request, "job", "why"),
+        StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE),
         LeaseShard(1, "job", "job/0", "i#c", "data"),
         ReportFailure("job", "job/0", "i", "oom"),
         WorkerExited(0, "job", 0, "job/0", "i", 0, True, True, False, "", "/log", [], 0, node="n1"),
-        WorkersStopped(bench.job.request, "job", 0),
+        WorkersStopped(bench.job.ranks.request, "job", 0),
         JobProgress("job", {"job/0": 9}, {}),
     ):
         assert bench.job.slots[0].node == "n0"
         assert not bench.core.foreign("n0", message)
         assert bench.core.foreign("n1", message)
-        bench.job.former_nodes.add("n1")
+        bench.job.places.former_nodes.add("n1")
         assert not bench.core.foreign("n1", message), "it was there, and ends"
-        bench.job.former_nodes.clear()
+        bench.job.places.former_nodes.clear()
     assert not bench.core.foreign("n1", AbortJob("another", "another/0", "i", "why"))
 
 
 def test_a_node_speaks_for_no_worker_of_another_node_of_its_job() -> None:
     bench = Bench(nodes=2, min_nodes=2, max_nodes=2, nproc_per_node=1)
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     for slot in bench.job.slots:
         bench.send(WorkerStarted(0, "job", 0, slot.member, f"i{slot.rank}", 1, 0.0, "", slot.node))
     assert [slot.node for slot in bench.job.slots] == ["n0", "n1"]

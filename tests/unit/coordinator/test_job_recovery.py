@@ -49,7 +49,7 @@ def test_a_running_job_is_announced_again_and_no_worker_is_touched() -> None:
     assert bench.told(StopWorkers) == []
     for rank in range(WORLD):
         bench.send(WorkerStarted(0, "job", 0, f"job/{rank}", f"g0r{rank}", 100 + rank, 0.0, ""))
-    assert (bench.job.sentence, len(bench.job.processes)) == ("runs", WORLD)
+    assert (bench.job.texts.sentence, len(bench.job.processes)) == ("runs", WORLD)
 
 
 @pytest.mark.parametrize("heard", [False, True])
@@ -64,7 +64,7 @@ def test_an_exit_is_acknowledged_once_it_is_durable_and_charged_once(heard: bool
         bench.hello()
     bench.send(exited)
     assert bench.told(Acknowledged) == [Acknowledged(9)]
-    assert (bench.job.process_restarts, bench.job.budget.remaining) == (1, 1)
+    assert (bench.job.process_restarts, bench.job.restart.budget.remaining) == (1, 1)
 
 
 def test_finished_ranks_stay_finished() -> None:
@@ -91,7 +91,7 @@ def test_a_restarted_coordinator_continues_a_start_restart_or_stop(state: str) -
     restarted(bench)
     bench.hello()
     if state == "STARTING":
-        assert bench.told(PrepareJob)[0].request == bench.job.request
+        assert bench.told(PrepareJob)[0].request == bench.job.ranks.request
         return
     (order,) = bench.told(StopWorkers)
     assert order.final is (state == "STOPPING")
@@ -104,7 +104,7 @@ def test_a_node_that_never_comes_back_does_not_keep_a_job_from_ending() -> None:
     bench.run()
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
     restarted(bench)
-    bench.core.tick(bench.job.stop_deadline)
+    bench.core.tick(bench.job.ranks.stop_deadline)
     assert bench.job.state == "CANCELLED"
 
 
@@ -189,7 +189,7 @@ def test_events_of_an_earlier_job_with_the_same_name_do_not_affect_the_new_one(m
     assert bench.job.state == "STARTING"
     late = lost_node("n0", 1, 1)
     bench.core.from_lighthouse(1.0, Snapshot(1, "job", 1, 1, [late], [], True, "") if missed else late)
-    assert (bench.job.state, bench.job.completed, bench.job.incidents.count) == ("STARTING", False, 0)
+    assert (bench.job.state, bench.job.ranks.completed, bench.job.incidents.count) == ("STARTING", False, 0)
     assert "n0" in bench.core.nodes
 
 

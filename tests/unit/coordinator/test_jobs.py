@@ -51,8 +51,8 @@ from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.effects import NotifyFollowers, Persist, ToLighthouse
-from seamarkd.coordinator.model.job import record
-from seamarkd.coordinator.model.placement import refusal
+from seamarkd.coordinator.model.jobs.record import record
+from seamarkd.coordinator.model.nodes.placement import refusal
 from support.coordinator_bench import (
     STORE,
     WORLD,
@@ -75,7 +75,7 @@ def test_a_job_is_durable_before_it_is_acknowledged() -> None:
 def test_agents_get_the_roster_after_the_lighthouse_and_then_the_job_runs() -> None:
     bench = Bench()
     assert bench.told(PrepareJob)
-    effects = bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    effects = bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     (roster,) = [effect.message for effect in effects if isinstance(effect, ToLighthouse)]
     assert isinstance(roster, Roster)
     assert (roster.generation, roster.min_members, roster.allowance) == (0, WORLD, 2)
@@ -86,7 +86,7 @@ def test_agents_get_the_roster_after_the_lighthouse_and_then_the_job_runs() -> N
 
 def test_a_late_acknowledgement_of_a_repeated_roster_is_accepted() -> None:
     bench = Bench()
-    effects = bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    effects = bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
     (first,) = to_the_lighthouse(effects, Roster)
     for _ in range(3):
         bench.now += 0.6
@@ -100,8 +100,8 @@ def test_a_late_acknowledgement_of_a_repeated_roster_is_accepted() -> None:
 def test_a_store_that_is_reported_twice_starts_no_second_generation() -> None:
     """A node that introduces itself while it starts the store is asked again, and answers twice."""
     bench = Bench()
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
-    assert bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE)) == []
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
+    assert bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE)) == []
     assert bench.job.generation == 0
 
 
@@ -117,14 +117,14 @@ def test_all_nodes_prepare_at_once_and_one_starts_the_store() -> None:
 
 def test_a_prepare_failure_for_another_request_is_ignored() -> None:
     bench = Bench()
-    bench.send(PrepareFailed(bench.job.request + 1, "job", "of another time"))
+    bench.send(PrepareFailed(bench.job.ranks.request + 1, "job", "of another time"))
     assert bench.job.state == "STARTING"
 
 
 def test_a_job_waits_for_a_node_with_enough_slots_and_says_so() -> None:
     bench = Bench(min_nodes=2, max_nodes=2)
     assert bench.job.state == "PENDING"
-    assert "2 nodes with 2 free slots" in bench.job.sentence
+    assert "2 nodes with 2 free slots" in bench.job.texts.sentence
     bench.hello("n1", 16)
     assert bench.job.state == "STARTING"
 
@@ -144,7 +144,7 @@ def test_a_job_that_waits_names_the_nodes_and_jobs_that_could_make_room() -> Non
         "drained (drains: driver update), gone (lost), sick (unhealthy: the GPU is hot); "
         "lacks 2 slots on n0, used by job (2)"
     )
-    assert bench.core.jobs["next"].sentence == waits
+    assert bench.core.jobs["next"].texts.sentence == waits
     (shown,) = (listed for listed in bench.core.status(0.0, 1).jobs if listed.job == "next")
     assert shown.sentence == waits
     bench.hello("drained")
@@ -211,7 +211,7 @@ def test_a_replaced_worker_is_charged_and_nothing_else_happens() -> None:
     bench.run()
     effects = bench.exit(1, -9, replacement="new")
     assert bench.told(StopWorkers, effects) == []
-    assert (bench.job.process_restarts, bench.job.budget.remaining) == (1, 1)
+    assert (bench.job.process_restarts, bench.job.restart.budget.remaining) == (1, 1)
 
 
 def test_a_replacement_that_cannot_start_restarts_all_workers() -> None:
@@ -221,7 +221,7 @@ def test_a_replacement_that_cannot_start_restarts_all_workers() -> None:
     bench.job.processes["job/1"].incarnation = "old"
     bench.send(last)
     bench.send(msgspec.structs.replace(last, incarnation="new", status=NOT_STARTED, replacement="", charged=0))
-    assert bench.job.sentence == "rank 1 could not be started; all workers are restarted"
+    assert bench.job.texts.sentence == "rank 1 could not be started; all workers are restarted"
     assert bench.told(StopWorkers)
 
 
@@ -239,7 +239,7 @@ def test_the_result_of_a_job_with_one_rank_has_no_plural() -> None:
     bench.run()
     bench.exit(0, 0, completed=True)
     bench.all_stopped()
-    assert (bench.job.state, bench.job.result) == ("SUCCEEDED", "its rank has completed")
+    assert (bench.job.state, bench.job.ending.result) == ("SUCCEEDED", "its rank has completed")
 
 
 def test_success_needs_every_rank() -> None:
@@ -250,7 +250,7 @@ def test_success_needs_every_rank() -> None:
     bench.exit(1, 0, completed=True)
     assert bench.told(StopWorkers)[0].final
     bench.all_stopped()
-    assert (bench.job.state, bench.job.result) == ("SUCCEEDED", "all 2 ranks completed")
+    assert (bench.job.state, bench.job.ending.result) == ("SUCCEEDED", "all 2 ranks completed")
 
 
 @pytest.mark.parametrize("policy", ["any-failed", "replace"])
@@ -268,24 +268,24 @@ def test_without_a_wrapper_any_failure_restarts_all_up_to_the_budget(policy: str
     bench.all_stopped()
     assert bench.job.generation == 2, "three starts for two restarts"
     assert bench.job.state == "FAILED"
-    assert "rank 0 exited with code 1, and the 2 restarts of --max-restarts are used up" in bench.job.result
-    assert bench.job.log_tail == ["last words"]
+    assert "rank 0 exited with code 1, and the 2 restarts of --max-restarts are used up" in bench.job.ending.result
+    assert bench.job.ending.log_tail == ["last words"]
 
 
 def test_restarts_are_forgotten_after_an_hour_without_a_fault_and_by_checkpoints() -> None:
     bench = Bench(max_restarts=1)
     bench.run()
     bench.exit(0, 1, replacement="a")
-    assert bench.job.budget.remaining == 0
+    assert bench.job.restart.budget.remaining == 0
     bench.core.tick(3_599.0)
-    assert bench.job.budget.remaining == 0
+    assert bench.job.restart.budget.remaining == 0
     bench.now = 3_600.0
     bench.hello()
     assert bench.told(Roster, bench.core.tick(bench.now))[0].allowance == 1
     bench.exit(0, 1, replacement="b")
-    assert bench.job.budget.remaining == 0
+    assert bench.job.restart.budget.remaining == 0
     bench.send(JobProgress("job", {"job/0": 5}, {"job/0": 10}))
-    assert bench.job.budget.remaining == 1
+    assert bench.job.restart.budget.remaining == 1
     assert bench.told(Roster)[0].allowance == 1
 
 
@@ -293,9 +293,9 @@ def test_a_checkpoint_gives_back_the_restarts_before_it_and_not_those_after_it()
     bench = Bench(max_restarts=3)
     bench.run()
     for bench.now in (10.0, 20.0, 30.0):
-        assert bench.job.budget.spend(bench.now)
+        assert bench.job.restart.budget.spend(bench.now)
     bench.send(JobProgress("job", {}, {}, checkpointed_ago=5.0))
-    assert (bench.job.budget.spent, bench.told(Roster)[0].allowance) == ([30.0], 2)
+    assert (bench.job.restart.budget.spent, bench.told(Roster)[0].allowance) == ([30.0], 2)
     bench.send(JobProgress("job", {}, {}, checkpointed_ago=5.0))
     assert bench.told(Roster) == [], "nothing is new in that"
 
@@ -314,11 +314,11 @@ def test_a_job_without_restarts_ends_unless_its_nodes_find_a_new_checkpoint(save
         if bench.job.state == "STARTING":
             bench.start_workers()
     if saved_ago == 1.0:
-        assert (bench.job.state, bench.job.process_restarts, bench.job.budget.spent) == ("RUNNING", 2, [8.0])
+        assert (bench.job.state, bench.job.process_restarts, bench.job.restart.budget.spent) == ("RUNNING", 2, [8.0])
         return
     bench.all_stopped()
     assert bench.job.state == "FAILED"
-    assert "the 1 restart of --max-restarts is used up" in bench.job.result
+    assert "the 1 restart of --max-restarts is used up" in bench.job.ending.result
 
 
 def test_restart_abort_ends_the_job() -> None:
@@ -328,8 +328,8 @@ def test_restart_abort_ends_the_job() -> None:
     assert bench.told(StopWorkers)[0].final
     bench.all_stopped()
     assert bench.job.state == "ABORTED"
-    assert "rank 1" in bench.job.result
-    assert "the data is poisoned" in bench.job.result
+    assert "rank 1" in bench.job.ending.result
+    assert "the data is poisoned" in bench.job.ending.result
 
 
 def test_exit_130_is_restart_abort_even_if_its_message_was_lost() -> None:
@@ -345,28 +345,28 @@ def test_any_failed_with_a_wrapper_is_refused_with_what_to_do() -> None:
     bench.run()
     bench.all_stopped()
     assert bench.job.state == "FAILED"
-    assert "--restart-policy replace" in bench.job.result
+    assert "--restart-policy replace" in bench.job.ending.result
 
 
 def test_a_store_that_can_not_start_fails_the_job_with_its_reason() -> None:
     bench = Bench()
-    bench.send(PrepareFailed(bench.job.request, "job", "port 29500 is in use"))
+    bench.send(PrepareFailed(bench.job.ranks.request, "job", "port 29500 is in use"))
     bench.all_stopped()
-    assert (bench.job.state, bench.job.result) == ("FAILED", "port 29500 is in use")
+    assert (bench.job.state, bench.job.ending.result) == ("FAILED", "port 29500 is in use")
 
 
 def test_a_keeper_that_was_killed_at_its_start_is_a_failed_start_of_the_job() -> None:
     bench = Bench(max_restarts=1)
-    bench.send(PrepareFailed(bench.job.request, "job", "node n0: the keeper was killed", killed=True))
-    assert (bench.job.state, bench.job.process_restarts, bench.job.budget.remaining) == ("RESTARTING", 1, 0)
-    assert bench.job.notice == "", "whether it wraps its function nobody knows yet"
+    bench.send(PrepareFailed(bench.job.ranks.request, "job", "node n0: the keeper was killed", killed=True))
+    assert (bench.job.state, bench.job.process_restarts, bench.job.restart.budget.remaining) == ("RESTARTING", 1, 0)
+    assert bench.job.texts.notice == "", "whether it wraps its function nobody knows yet"
     bench.all_stopped()
     (order,) = bench.told(PrepareJob)
-    assert (bench.job.state, order.request, order.store) == ("STARTING", bench.job.request, True)
-    bench.send(PrepareFailed(bench.job.request, "job", "node n0: the keeper was killed", killed=True))
+    assert (bench.job.state, order.request, order.store) == ("STARTING", bench.job.ranks.request, True)
+    bench.send(PrepareFailed(bench.job.ranks.request, "job", "node n0: the keeper was killed", killed=True))
     bench.all_stopped()
     assert bench.job.state == "FAILED"
-    assert bench.job.result == "node n0: the keeper was killed, and the 1 restart of --max-restarts is used up"
+    assert bench.job.ending.result == "node n0: the keeper was killed, and the 1 restart of --max-restarts is used up"
 
 
 def test_an_unexpected_error_costs_a_later_start_one_restart() -> None:
@@ -391,11 +391,14 @@ def test_an_unexpected_error_ends_a_job_without_a_wrapper_only_while_it_is_new(a
     assert bench.job.state == state
 
 
-@pytest.mark.parametrize("sign", ["iteration", "last_step_at"])
+@pytest.mark.parametrize("sign", ["a quorum", "a step"])
 def test_an_unexpected_error_does_not_end_a_new_job_that_trains(sign: str) -> None:
     bench = Bench()
     bench.run()
-    setattr(bench.job, sign, 1)
+    if sign == "a quorum":
+        bench.job.iteration = 1
+    else:
+        bench.job.steps.last_at = 1.0
     bench.send(PrepareFailed(0, "job", "a bug", unexpected=True))
     assert bench.job.state == "RUNNING"
 
@@ -438,11 +441,11 @@ def test_a_repeated_stop_request_does_not_extend_the_deadline() -> None:
     bench = Bench()
     bench.run()
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
-    until, asked = bench.job.stop_deadline, bench.job.request
+    until, asked = bench.job.ranks.stop_deadline, bench.job.ranks.request
     while bench.now < until:
         again = bench.send(StopJob(6, "job", "Ctrl-C"), b"operator")
         assert [answer.state for answer in bench.told(JobStatus, again)] == ["STOPPING"]
-        assert (bench.job.stop_deadline, bench.job.request) == (until, asked)
+        assert (bench.job.ranks.stop_deadline, bench.job.ranks.request) == (until, asked)
         bench.now += 3.0
         bench.core.tick(bench.now)
     assert bench.job.state == "CANCELLED", "its node said nothing in its time"
@@ -456,7 +459,7 @@ def test_a_job_that_has_succeeded_is_not_cancelled_while_its_workers_end() -> No
     assert bench.job.state == "STOPPING"
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
     bench.all_stopped()
-    assert (bench.job.state, bench.job.result) == ("SUCCEEDED", "all 2 ranks completed")
+    assert (bench.job.state, bench.job.ending.result) == ("SUCCEEDED", "all 2 ranks completed")
 
 
 def test_followers_are_notified_until_they_stop_asking() -> None:
@@ -478,10 +481,10 @@ def test_the_status_says_what_the_quorum_waits_for() -> None:
     assert bench.core.from_lighthouse(0.2, beat) == []
     assert bench.core.from_lighthouse(3.0, beat) == [], "what happened is worth more, for a while"
     assert bench.core.from_lighthouse(3.2, beat) == [NotifyFollowers("job")]
-    assert bench.job.sentence == "New quorum waits for job/1"
+    assert bench.job.texts.sentence == "New quorum waits for job/1"
     assert bench.core.from_lighthouse(3.4, EventBeat(1, {"job": 0}, {})) == [NotifyFollowers("job")]
-    assert bench.job.sentence == "runs", "they go on without another quorum"
-    bench.job.sentence = "restarts: rank 1 lost"
+    assert bench.job.texts.sentence == "runs", "they go on without another quorum"
+    bench.job.texts.sentence = "restarts: rank 1 lost"
     assert bench.core.from_lighthouse(3.6, beat) == [], "it is another time"
 
 
@@ -507,12 +510,12 @@ def test_an_answer_has_as_many_incidents_of_a_large_job_as_fit_into_a_message() 
 def test_the_status_of_a_thousand_jobs_that_failed_fits_into_a_message() -> None:
     bench = Bench()
     bench.run()
-    bench.job.state, bench.job.log_tail = "FAILED", ["x" * 16_384]
+    bench.job.state, bench.job.ending.log_tail = "FAILED", ["x" * 16_384]
     bench.core.jobs |= {f"job{number}": bench.job for number in range(ENDED_KEPT)}
     answer = bench.core.status(bench.now, 1)
     assert decode(encode(answer)) == answer
     (followed,) = bench.told(JobStatus, bench.send(FollowJob(2, "job"), b"operator"))
-    assert followed.log_tail == bench.job.log_tail
+    assert followed.log_tail == bench.job.ending.log_tail
 
 
 def test_an_unknown_job_is_refused() -> None:
@@ -529,16 +532,16 @@ def test_a_job_ends_well_without_the_ranks_that_its_assignment_dropped() -> None
     bench.exit(1, 1, discarded=True)
     assert (bench.job.state, bench.job.process_restarts) == ("RUNNING", 0)
     bench.exit(0, 0, completed=True)
-    assert bench.job.outcome == "SUCCEEDED"
-    assert bench.job.result == "1 of 2 ranks completed, 1 was discarded by its rank assignment"
+    assert bench.job.ending.outcome == "SUCCEEDED"
+    assert bench.job.ending.result == "1 of 2 ranks completed, 1 was discarded by its rank assignment"
 
 
 def test_a_job_of_which_too_few_ranks_are_left_fails_and_says_why() -> None:
     bench = Bench()
     bench.run()
     bench.exit(1, 1, discarded=True)
-    assert bench.job.outcome == "FAILED"
-    assert bench.job.result == "the job's rank assignment discarded rank 1: 1 rank is left, fewer than 2"
+    assert bench.job.ending.outcome == "FAILED"
+    assert bench.job.ending.result == "the job's rank assignment discarded rank 1: 1 rank is left, fewer than 2"
 
 
 def test_an_abort_travels_with_the_order_to_stop() -> None:
@@ -558,7 +561,7 @@ def test_a_hang_is_a_fault_of_the_node_whose_rank_is_waited_for() -> None:
     failure = Failure("faulted", "job/0", "g0r0", 0, "n0", 0, hang, 0.0, 0.0, 0.0, "wrapper")
     bench.core.from_lighthouse(0.0, QuorumEvent("job", RANKS, 1, 1, 1, 0, 0, 0, [], 0.0, -1, []))
     bench.core.from_lighthouse(0.0, FailureEvent("job", RANKS, 1, 2, failure))
-    assert bench.job.sentence == f"restarts: {hang.text}"
+    assert bench.job.texts.sentence == f"restarts: {hang.text}"
     for rank, place in enumerate(("all_reduce", "")):
         whereabouts = Whereabouts(rank, ["t.py:1 in step"], place, {"0": Joined(2 - rank, "all_reduce")})
         bench.send(Timeline("job", f"job/{rank}", f"g0r{rank}", 0, 0, Stamps(), whereabouts))
@@ -592,11 +595,11 @@ def test_restarts_without_progress_are_delayed_more_and_more() -> None:
 def test_a_new_generation_does_not_inherit_the_completed_flag() -> None:
     bench = Bench()
     bench.run()
-    bench.job.completed = True
+    bench.job.ranks.completed = True
     bench.exit(0, 1)
     bench.all_stopped()
     bench.run()
-    assert not bench.job.completed
+    assert not bench.job.ranks.completed
 
 
 def test_an_abort_or_completion_during_a_suspend_ends_the_job_but_a_plain_exit_does_not() -> None:
@@ -605,7 +608,7 @@ def test_an_abort_or_completion_during_a_suspend_ends_the_job_but_a_plain_exit_d
     aborted.core.suspend(aborted.now)
     aborted.exit(0, 130)
     aborted.all_stopped()
-    assert (aborted.job.state, "RestartAbort" in aborted.job.result) == ("ABORTED", True)
+    assert (aborted.job.state, "RestartAbort" in aborted.job.ending.result) == ("ABORTED", True)
     completed = Bench()
     completed.run()
     completed.core.suspend(completed.now)
@@ -677,17 +680,17 @@ def test_the_status_names_ranks_that_have_finished() -> None:
 
 
 def test_a_starting_job_says_whether_it_waits_for_the_import_of_torch() -> None:
-    assert Bench(preload=["numpy", "torch"]).job.sentence == (
+    assert Bench(preload=["numpy", "torch"]).job.texts.sentence == (
         "starts the fork servers (they import torch) and the TCPStore"
     )
-    assert Bench(preload=[]).job.sentence == "starts the fork servers and the TCPStore"
+    assert Bench(preload=[]).job.texts.sentence == "starts the fork servers and the TCPStore"
 
 
 def test_a_job_that_may_use_only_some_nodes_names_them_while_it_waits() -> None:
     bench = Bench(min_nodes=2, max_nodes=2)
-    bench.job.only_on = ["n0", "gone"]
+    bench.job.places.only_on = ["n0", "gone"]
     bench.hello("n1")
-    assert bench.job.sentence.endswith("free now: 8 on n0; its ranks may run only on n0, gone")
+    assert bench.job.texts.sentence.endswith("free now: 8 on n0; its ranks may run only on n0, gone")
 
 
 def test_restarts_and_incidents_agree_when_lighthouses_are_lost_with_their_events() -> None:

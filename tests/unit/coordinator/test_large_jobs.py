@@ -29,8 +29,8 @@ from seamarkd.common.effects import Send
 from seamarkd.config.slots import AgentGpus
 from seamarkd.coordinator.handlers.adoption import PATIENCE, SETTLE_TIME, OpenJob, adopted, decide
 from seamarkd.coordinator.model.effects import Effect, Persist
-from seamarkd.coordinator.model.incidents import MOST_FAILURES
-from seamarkd.coordinator.model.slot_index import WHOLE_ROSTERS
+from seamarkd.coordinator.model.failures.incidents import MOST_FAILURES
+from seamarkd.coordinator.model.jobs.slot_index import WHOLE_ROSTERS
 
 SMALL, LARGE = 256, 1024
 NOW = 200.0
@@ -133,7 +133,7 @@ def test_a_restored_coordinator_adopts_a_job_whose_nodes_have_parts_of_the_roste
     del told["node-0000"]
     job = OpenJob(0.0, rosters=told)
     assert decide(job, told.keys(), PATIENCE).kind == "adopt"
-    assert (adopted(job, NOW).slots, adopted(job, NOW).gpus) == (hosts.job.slots, hosts.job.gpus)
+    assert (adopted(job, NOW).slots, adopted(job, NOW).gpus) == (hosts.job.slots, hosts.job.places.gpus)
 
 
 def test_a_restored_coordinator_adopts_no_job_of_which_it_knows_only_parts() -> None:

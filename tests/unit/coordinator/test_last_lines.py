@@ -9,8 +9,8 @@ from seamark.protocol.messages import JobProgress, Reached, SaveReport, SharedSt
 from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, saved_lines
 from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line
-from seamarkd.coordinator.model.job import record, restored
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.record import record, restored
+from seamarkd.coordinator.model.jobs.status import status
 from support.coordinator_bench import Bench
 
 Report = SaveReport | TrainingReport | JobProgress
@@ -92,16 +92,16 @@ def test_a_job_without_steps_says_nothing() -> None:
 
 def test_a_success_that_has_removed_its_directory_has_lost_nothing() -> None:
     bench = stopping([*begins(), SaveReport("/d", -1, found=True), ends(30)])
-    bench.job.outcome = "SUCCEEDED"
+    bench.job.ending.outcome = "SUCCEEDED"
     assert lines_of(bench) == [NO_KEPT_STATE]
 
 
 def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:
     bench = stopping([*begins(), LAST])
-    bench.job.outcome, bench.core.cluster.suspended = "PENDING", True
+    bench.job.ending.outcome, bench.core.cluster.suspended = "PENDING", True
     bench.all_stopped()
     tell(bench, [SaveReport("/d", 20)])
-    assert (bench.job.state, bench.job.disks["/d"].step) == ("PENDING", 20)
+    assert (bench.job.state, bench.job.saves.disks["/d"].step) == ("PENDING", 20)
 
 
 def test_the_last_save_is_shown_until_it_is_complete() -> None:

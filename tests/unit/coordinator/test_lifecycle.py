@@ -10,13 +10,15 @@ import pytest
 from seamark.protocol.messages import JobSpec
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.lifecycle import TRANSITIONS, change_state
-from seamarkd.coordinator.model.job import Job, State
-from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.parts import Origin, Restart, State
+from seamarkd.coordinator.model.jobs.record import PLACES, JobRecord
 
 
 def job(state: State) -> Job:
     spec = JobSpec("train", ["t.py"], False, "python", "/", {}, 1, 1, 2, "replace", 2, "", "/tmp")
-    return Job(spec, RestartBudget(2), 0.0, state=state)
+    return Job(spec, Origin(0.0), Restart(RestartBudget(2)), state=state)
 
 
 def test_every_state_is_in_the_table_and_can_be_reached() -> None:
@@ -47,3 +49,9 @@ def test_a_transition_that_is_not_in_the_table_is_an_error() -> None:
     with pytest.raises(ValueError, match="job train: no transition from SUCCEEDED by restart"):
         change_state(made, "restart", "")
     assert made.state == "SUCCEEDED"
+
+
+def test_each_field_of_a_record_has_its_place_in_the_job() -> None:
+    """A field without a place would be stored with its default value."""
+    computed = {"spent", "outcomes", "has_codes", "copied_at", "unconfirmed", "clock"}
+    assert set(JobRecord.__struct_fields__) == PLACES.keys() | computed

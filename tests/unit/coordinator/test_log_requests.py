@@ -29,8 +29,9 @@ from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.parts import Origin, Restart
 from seamarkd.remote.client import REPEAT_INTERVAL
 from support.job_specs import job_spec
 
@@ -44,7 +45,9 @@ def coordinator(**software: str) -> Coordinator:
     for node in ("n0", "n1", "n2"):
         made.handle(0.0, node.encode(), NodeHello(node, "i", "ipc:///a", 2, software.get(node, "seamark 0.2.0")))
     spec = job_spec(min_nodes=2, max_nodes=2, nproc_per_node=2)
-    made.jobs["job"] = Job(spec, RestartBudget(2), 0.0, state="RUNNING", generation=0, slots=list(SLOTS))
+    made.jobs["job"] = Job(
+        spec, Origin(0.0), Restart(RestartBudget(2)), state="RUNNING", generation=0, slots=list(SLOTS)
+    )
     return made
 
 

@@ -27,7 +27,8 @@ from seamarkd.agent.rules.state import Job, Node, ProcessId, Worker
 from seamarkd.common.detectors import MISSED_HEARTBEATS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.measures import measure as measure_coordinator
-from seamarkd.coordinator.model.job import Process, record, restored
+from seamarkd.coordinator.model.jobs.job import Process
+from seamarkd.coordinator.model.jobs.record import record, restored
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.measures import measure as measure_lighthouse
 from seamarkd.metrics.catalogue import AGENT, COORDINATOR, JOBS_SHOWN, LIGHTHOUSE, NODES_SHOWN, Metric
@@ -98,7 +99,7 @@ def test_a_job_that_has_run_waits_since_its_return_to_the_queue() -> None:
     bench.now += 5.0
     assert measure_coordinator(bench.core, bench.now)["seamark_oldest_pending_job_seconds"] == 5.0
     again = restored(bench.now, record(bench.job), [])
-    assert again.queued_since == bench.now, "after a restart of the coordinator"
+    assert again.places.queued_since == bench.now, "after a restart of the coordinator"
 
 
 def test_a_silent_node_is_a_problem_with_a_time() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from seamark.protocol.messages import Beat, NodeHello, Refused, Welcome
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.name_claims import HELD, HELD_AGAINST_REFUSED, SHOWN
+from seamarkd.coordinator.model.nodes.name_claims import HELD, HELD_AGAINST_REFUSED, SHOWN
 from seamarkd.lighthouse.nodes import NodeWatch
 
 SENTENCE = "the name n is in use by the host at 10.0.0.1, so the agent at 10.0.0.2 was refused"

@@ -31,9 +31,9 @@ from seamarkd.cli.run.history_copy import history_of, newest_within
 from seamarkd.common.detectors import NO_RANK_WORKS, is_planned
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
-from seamarkd.coordinator.model.incidents import KEPT
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.failures.incidents import KEPT
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
 from support.coordinator_bench import Bench
 
 POD = {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}
@@ -101,7 +101,7 @@ def test_a_job_that_has_succeeded_waits_for_no_master() -> None:
     for rank in range(2):
         bench.exit(rank, 0, completed=True)
     bench.send(LEAVES)
-    assert not bench.job.awaits_master
+    assert not bench.job.ending.awaits_master
 
 
 def test_a_host_that_joins_while_the_master_leaves_is_told_to_wait() -> None:

@@ -22,7 +22,7 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.node_history import LEFT_SHOWN, MANY_SILENT, SHUT_DOWN, SILENT
 from seamarkd.coordinator.model.cluster import NODE_SILENT
-from seamarkd.coordinator.model.node_states import (
+from seamarkd.coordinator.model.nodes.node_states import (
     DAY,
     DAYS_COUNTED,
     DRAIN_FOR_QUARANTINE,

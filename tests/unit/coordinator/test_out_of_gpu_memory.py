@@ -11,8 +11,8 @@ from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import with_half_batch
 from seamarkd.common.last_lines import LESS_MEMORY, for_older_commands
-from seamarkd.coordinator.model.restore_errors import RestoreErrors, with_smaller_batch
-from seamarkd.coordinator.model.saves import GOES_ON
+from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors, with_smaller_batch
+from seamarkd.coordinator.model.training.saves import GOES_ON
 
 REPORT = ErrorReport("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB", 40, as_parent="/my runs/a")
 SAVED = [Note("the newest saved state is step 40"), GOES_ON]

@@ -19,10 +19,10 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.timeline import outcome
 from seamarkd.coordinator.measures import measure
-from seamarkd.coordinator.model.accounts import OPEN, STEPS_INTERVAL
-from seamarkd.coordinator.model.job import record
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.protection import LATE_AFTER, NO_COPIES, NO_ROOM, STILL_AFTER
+from seamarkd.coordinator.model.jobs.record import record
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.training.accounts import OPEN, STEPS_INTERVAL
+from seamarkd.coordinator.model.training.protection import LATE_AFTER, NO_COPIES, NO_ROOM, STILL_AFTER
 from seamarkd.views.failures import describe, what_followed
 from seamarkd.views.protection import describe_protection, warnings
 from support.coordinator_bench import WORLD, Bench, lost_node, restarted
@@ -72,7 +72,7 @@ def test_the_line_has_the_newest_step_of_each_place_with_its_age():
     job.tell(directory="/ckpt", step=100)
     job.step(119, 180.0, on_other_host=117, wants_copies=True)
     job.step(121, in_memory=120, on_other_host=117, wants_copies=True, state_bytes=10**9, memory_bytes=7 * 10**9)
-    job.job.warm["n7"] = "ready"
+    job.job.spares.warm["n7"] = "ready"
     assert describe_protection(job.status) == (
         "a failure now repeats 1 step · in memory: step 120, 0.0 s ago · on another host: step 117, 1.0 s ago · on the "
         "disk: step 100, 3 min ago · a lost machine costs: 4 steps · snapshots: 16 ms each, 1.2 % of the time · "

@@ -28,10 +28,10 @@ from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.handlers.node_history import EVENTS_KEPT
 from seamarkd.coordinator.handlers.quarantine import CHECKED_WITHIN
 from seamarkd.coordinator.measures import measure
-from seamarkd.coordinator.model.accounting import described
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.node_states import NodeRecord
-from seamarkd.coordinator.model.quarantine import KEPT_FOR
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
+from seamarkd.coordinator.model.nodes.quarantine import KEPT_FOR
+from seamarkd.coordinator.model.training.accounting import described
 from support.coordinator_bench import Bench
 from support.driven_cluster import DrivenCluster
 
@@ -59,13 +59,13 @@ def test_a_host_is_left_at_the_third_crash_and_gets_no_job_until_it_is_undrained
     assert (cluster.nodes_of(job), cluster.quarantined) == (["n0", "n1"], set())
     crash(cluster, job, bad)
     assert (job.state, cluster.on_trial, cluster.quarantined) == ("RUNNING", {f"n{bad}"}, set())
-    assert {*cluster.nodes_of(job), job.store_node} == {f"n{1 - bad}", "n2"}
+    assert {*cluster.nodes_of(job), job.tcp_store.node} == {f"n{1 - bad}", "n2"}
     assert (job.generation == 0) is wrapped
     cluster.wait(1_000.0)
     cluster.finish(job)
-    assert job.result == "all 2 ranks completed"
+    assert job.ending.result == "all 2 ranks completed"
     following = cluster.submit("k", 3)
-    assert f"n{bad} (in quarantine: in job j, rank {bad} killed by SIGSEGV (3 times), and" in following.sentence
+    assert f"n{bad} (in quarantine: in job j, rank {bad} killed by SIGSEGV (3 times), and" in following.texts.sentence
     cluster.send(DrainNode(1, f"n{bad}", "", undo=True))
     cluster.wait(1.0)
     assert (following.state, cluster.quarantined, cluster.core.cluster.suspects) == ("RUNNING", set(), {})
@@ -81,8 +81,8 @@ def test_the_restarts_on_a_bad_host_do_not_end_the_job(wrapped: bool, restarts: 
         cluster.wait(10.0)
         cluster.die(job, 1, SEGV)
     assert (job.state, cluster.nodes_of(job)) == ("RUNNING", ["n0", "n2"])
-    assert job.budget.remaining == restarts - 1
-    assert len(job.progress.faults) <= 1
+    assert job.restart.budget.remaining == restarts - 1
+    assert len(job.restart.progress.faults) <= 1
 
 
 @pytest.mark.parametrize(("status", "is_left"), [(SEGV, True), (1, False)])
@@ -102,7 +102,7 @@ def test_a_bad_host_excuses_the_last_restart_also_if_a_peer_exits_first(status: 
         assert job.state == "RESTARTING"
     cluster.perform(effects)
     assert (job.state, cluster.on_trial) == (("RUNNING", {"n1"}) if is_left else ("FAILED", set()))
-    assert job.budget.remaining == (2 if is_left else 0)
+    assert job.restart.budget.remaining == (2 if is_left else 0)
 
 
 def test_a_gpu_that_fails_each_start_is_no_mistake_of_the_script() -> None:
@@ -132,7 +132,7 @@ def test_a_script_that_crashes_on_one_rank_anywhere_leaves_no_node_in_quarantine
         if job.state == "RUNNING":
             cluster.finish(job)
         assert cluster.quarantined == set()
-        assert ("not a host" in job.result) is (nodes > 2)
+        assert ("not a host" in job.ending.result) is (nodes > 2)
 
 
 @KINDS
@@ -142,7 +142,7 @@ def test_a_script_that_crashes_on_one_rank_takes_no_host_out_of_use(wrapped: boo
     for node in ["n1", "n1", "n2", *["n3"] * 7]:
         crash(cluster, job)
         assert (cluster.nodes_of(job), cluster.quarantined) == (["n0", node], set())
-    assert job.notes[-1].endswith("came again on node n3 (rank 1 killed by SIGSEGV), so n1, n2 are cleared")
+    assert job.texts.notes[-1].endswith("came again on node n3 (rank 1 killed by SIGSEGV), so n1, n2 are cleared")
     assert (cluster.on_trial, cluster.core.cluster.suspects) == (set(), {})
 
 
@@ -153,7 +153,7 @@ def test_a_move_from_one_bad_host_to_another_does_not_blame_the_script(wrapped: 
     crash(cluster, job, times=4)
     cluster.wait(5_000.0)
     cluster.finish(job)
-    assert (job.result, cluster.on_trial, cluster.quarantined) == ("all 2 ranks completed", set(), {"n1"})
+    assert (job.ending.result, cluster.on_trial, cluster.quarantined) == ("all 2 ranks completed", set(), {"n1"})
     assert cluster.core.cluster.suspects == {"n1": 3, "n2": 1}
 
 
@@ -204,7 +204,7 @@ def test_the_result_names_both_hosts_of_a_fault_that_follows_its_rank() -> None:
     job = cluster.submit("j", 2)
     crash(cluster, job, times=10)
     cluster.finish(job)
-    assert job.result == (
+    assert job.ending.result == (
         "all 2 ranks completed; the cause is the script or its data, not a host: the fault came again on node n2 "
         "(rank 1 killed by SIGSEGV), so n1 is cleared"
     )
@@ -255,7 +255,7 @@ def test_crashes_on_all_hosts_blame_none() -> None:
     job = cluster.submit("j", 2)
     for rank in (0, 1, 1, 1, 1, 0, 0, 0, 0):
         crash(cluster, job, rank)
-    assert (cluster.nodes_of(job), job.notes) == (["n0", "n1"], [])
+    assert (cluster.nodes_of(job), job.texts.notes) == (["n0", "n1"], [])
 
 
 @KINDS
@@ -264,7 +264,7 @@ def test_without_a_spare_the_job_stays_and_moves_when_one_comes(wrapped: bool) -
     job = cluster.submit("j", 2, wrapped=wrapped)
     crash(cluster, job, times=5)
     assert (job.state, cluster.nodes_of(job)) == ("RUNNING", ["n0", "n1"])
-    assert job.notes == [f"node n1 is in quarantine, and the job stays until another node is free: {EVIDENCE}"]
+    assert job.texts.notes == [f"node n1 is in quarantine, and the job stays until another node is free: {EVIDENCE}"]
     cluster.hello("n2")
     cluster.wait(1.0)
     assert (job.state, cluster.nodes_of(job)) == ("RUNNING", ["n0", "n2"])
@@ -319,8 +319,8 @@ def test_a_job_on_one_host_does_not_leave_its_only_state_behind() -> None:
     cluster = DrivenCluster(2)
     job = cluster.submit("j", 1)
     for _ in range(5):
-        job.last_step_at = cluster.now
-        job.progress.forgive()
+        job.steps.last_at = cluster.now
+        job.restart.progress.forgive()
         cluster.die(job, 0, SEGV)
     assert cluster.nodes_of(job) == ["n0"]
     crash(cluster, job, 0)
@@ -487,7 +487,7 @@ def test_status_metrics_and_events_have_the_evidence() -> None:
     cluster = DrivenCluster(3)
     job = cluster.submit("j", 2)
     crash(cluster, job, times=3)
-    assert job.notes == [f"the job leaves node n1, to see whether its faults end: {EVIDENCE}"]
+    assert job.texts.notes == [f"the job leaves node n1, to see whether its faults end: {EVIDENCE}"]
     assert cluster.core.status(cluster.now, 1).nodes[1].state == "up"
     cluster.wait(5_000.0)
     node = cluster.core.status(cluster.now, 1).nodes[1]

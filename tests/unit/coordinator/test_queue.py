@@ -13,7 +13,7 @@ def submit(bench: Bench, name: str, **changes: object) -> None:
 
 def cancel(bench: Bench, name: str) -> None:
     bench.send(StopJob(2, name, "cancelled"), b"operator")
-    bench.send(WorkersStopped(bench.core.jobs[name].request, name, 0))
+    bench.send(WorkersStopped(bench.core.jobs[name].ranks.request, name, 0))
 
 
 def started(bench: Bench) -> list[str]:
@@ -26,7 +26,7 @@ def test_a_small_job_does_not_take_the_slots_that_an_earlier_one_waits_for() -> 
     submit(bench, "large", nproc_per_node=8)
     submit(bench, "small")
     assert started(bench) == ["job"]
-    assert bench.core.jobs["small"].sentence == "waits in the queue behind large"
+    assert bench.core.jobs["small"].texts.sentence == "waits in the queue behind large"
     cancel(bench, "job")
     assert started(bench) == ["large"]
     cancel(bench, "large")
@@ -70,7 +70,7 @@ def test_a_command_that_starts_its_own_ranks_has_its_node_for_itself() -> None:
     bench = Bench()
     submit(bench, "command", nproc_per_node=1, env={"SEAMARK_COMMAND": "1"})
     assert started(bench) == ["job"]
-    assert "waits for 1 node with no other job" in bench.core.jobs["command"].sentence
+    assert "waits for 1 node with no other job" in bench.core.jobs["command"].texts.sentence
     cancel(bench, "job")
     submit(bench, "small", nproc_per_node=1)
     assert started(bench) == ["command"]

@@ -47,7 +47,7 @@ class Hosts(Bench):
         super().__init__(nodes=0, **{"nproc_per_node": 1, "min_nodes": 2, "max_nodes": 2} | changes)
         for node in nodes:
             self.introduce(node)
-        self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, StoreAddress("127.0.0.1", 20002, "s0")))
+        self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, StoreAddress("127.0.0.1", 20002, "s0")))
         start_all(self, wrapped=wrapped)
         assert (self.job.state, places(self)) == ("RUNNING", {0: "a", 1: "b"})
 
@@ -128,7 +128,7 @@ def test_ranks_move_to_a_free_node_that_is_reached(told: dict[str, str]) -> None
     kinds = [type(effect.message) for effect in effects if hasattr(effect, "message")]
     assert kinds.index(MemberLost) < kinds.index(Roster), "the loss is of the earlier place"
     assert stopped(effects) == ["b"]
-    assert hosts.job.sentence == f"{why}; rank 1 starts on c"
+    assert hosts.job.texts.sentence == f"{why}; rank 1 starts on c"
     assert hosts.job.incidents.incidents[-1].failures[0].cause.text == why
     hosts.core.tick(hosts.now)
     assert hosts.reasons() == {"a": "can't reach b", "b": "can't reach a"}
@@ -175,7 +175,7 @@ def test_the_node_with_the_fault_leaves_and_the_store_with_it() -> None:
     orders = [effect for effect in effects if isinstance(effect, Send) and isinstance(effect.message, PrepareJob)]
     assert [(order.to, order.message.store) for order in orders] == [(b"c", True)]
     assert stopped(effects) == [], "its store is needed until there is another one"
-    moved = StoreReady(hosts.job.request, "job", "127.0.0.3", 20000, StoreAddress("127.0.0.3", 20002, "s1"))
+    moved = StoreReady(hosts.job.ranks.request, "job", "127.0.0.3", 20000, StoreAddress("127.0.0.3", 20002, "s1"))
     assert stopped(hosts.send(moved, b"c")) == ["a"]
 
 
@@ -188,11 +188,11 @@ def test_without_a_free_node_the_job_waits_until_the_link_works_again() -> None:
     hosts.fail()
     hosts.answer(a="b", b="a")
     assert places(hosts) == {0: "a"}
-    assert hosts.job.sentence == "node b can't reach a; no other node has room for its ranks"
+    assert hosts.job.texts.sentence == "node b can't reach a; no other node has room for its ranks"
     for later in (1.0, 4.0):
         hosts.now += later
         hosts.core.from_lighthouse(hosts.now, EventBeat(1, {}, {"job": "waits for 2 ranks"}))
-    assert hosts.job.sentence == "waits for 2 ranks; a and b can't reach each other"
+    assert hosts.job.texts.sentence == "waits for 2 ranks; a and b can't reach each other"
     hosts.now += RECHECK
     hosts.beat("ab")
     assert asked(hosts.core.tick(hosts.now)) == {"a": {"b": "tcp://b:1"}, "b": {"a": "tcp://a:1"}}
@@ -223,14 +223,14 @@ def test_nothing_moves_if_a_firewall_may_block_the_agents(nodes: str, told: dict
     assert NotifyFollowers("job") in effects
     assert to_the_lighthouse(effects, MemberLost) == rosters(effects) == []
     assert (hosts.job.state, places(hosts)) == ("RUNNING", {0: "a", 1: "b"})
-    assert hosts.job.notice == f"after a fault, a and b can't reach each other{FIREWALL}"
+    assert hosts.job.texts.notice == f"after a fault, a and b can't reach each other{FIREWALL}"
     assert hosts.reasons() == {}
     assert hosts.core.cluster.links == set(), "a restart uses the same nodes"
     hosts.now += PAUSE
     hosts.beat(nodes)
     hosts.fail()
     hosts.answer(**dict.fromkeys(nodes, ""))
-    assert hosts.job.notice == ""
+    assert hosts.job.texts.notice == ""
 
 
 def test_an_upgraded_agent_behind_a_firewall_moves_nothing() -> None:
@@ -244,7 +244,7 @@ def test_an_upgraded_agent_behind_a_firewall_moves_nothing() -> None:
     hosts.fail()
     hosts.answer(a="", b="a")
     assert places(hosts) == {0: "a", 1: "b"}
-    assert hosts.job.notice.endswith(FIREWALL)
+    assert hosts.job.texts.notice.endswith(FIREWALL)
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -259,7 +259,7 @@ def test_a_plain_job_starts_again_on_nodes_that_reach_each_other(late: bool) -> 
 
     def all_stopped() -> None:
         for node in "ab":
-            hosts.send(WorkersStopped(hosts.job.request, "job", hosts.job.generation), node.encode())
+            hosts.send(WorkersStopped(hosts.job.ranks.request, "job", hosts.job.generation), node.encode())
         hosts.now += 1.0
         hosts.beat()
         hosts.core.tick(hosts.now)

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import command_line, with_options
-from seamarkd.coordinator.model.restore_errors import RestoreErrors, Suspicion, why_no_restart, with_cures
-from seamarkd.coordinator.model.saves import GOES_ON
+from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors, Suspicion, why_no_restart, with_cures
+from seamarkd.coordinator.model.training.saves import GOES_ON
 
 CLOSED = "ValueError: I/O operation on closed file 7"
 

@@ -22,10 +22,10 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.measures import measure
-from seamarkd.coordinator.model.checks import CHECKS_KEPT, MOST_LOSSES
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord, record, restored
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.record import JobRecord, record, restored
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.training.checks import CHECKS_KEPT, MOST_LOSSES
 from seamarkd.views.checks import notes_of
 from seamarkd.views.protection import warnings
 from support.coordinator_bench import Bench
@@ -38,7 +38,7 @@ class Checked(Bench):
     def __init__(self):
         super().__init__(policy="any-failed", max_restarts=100)
         self.run(wrapped=False)
-        self.job.tracked = True
+        self.job.script.tracked = True
 
     def tell(self, report, incarnation=""):
         who = "job", "job/0", incarnation or f"g{self.job.generation}r0"
@@ -131,7 +131,7 @@ def test_losses_are_thinned_and_cause_no_write(steps):
     job = Checked()
     for at in range(0, len(steps), 10):
         assert job.tell(LossReport(tuple(StepLoss(step, 0.5) for step in steps[at : at + 10]))) == []
-    kept = [loss.step for loss in job.job.losses]
+    kept = [loss.step for loss in job.job.steps.losses]
     assert len(kept) <= MOST_LOSSES
     assert (kept[0], kept[-1]) == (0, steps[-1])
     assert max(later - step for step, later in pairwise(kept)) <= max(steps[-1] / 100, 50)

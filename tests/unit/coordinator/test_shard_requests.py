@@ -30,8 +30,9 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_options
 from seamarkd.coordinator.model.cluster import Node
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job, Process
-from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
+from seamarkd.coordinator.model.jobs.job import Job, Process
+from seamarkd.coordinator.model.jobs.parts import Origin, Restart
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.records import ShardChanges
 from support.job_specs import job_spec
@@ -43,7 +44,7 @@ class Bench:
     """A job of two ranks on two nodes."""
 
     def __init__(self, **changes: object) -> None:
-        self.job = Job(job_spec(nproc_per_node=2, **changes), RestartBudget(2), 0.0, state="RUNNING")
+        self.job = Job(job_spec(nproc_per_node=2, **changes), Origin(0.0), Restart(RestartBudget(2)), state="RUNNING")
         for rank in range(2):
             self.job.processes[f"job/{rank}"] = Process(f"i{rank}", 1, True, f"n{rank}")
         self.nodes = {f"n{rank}": Node(f"r{rank}".encode(), 8, 0.0) for rank in range(2)}

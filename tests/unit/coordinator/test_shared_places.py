@@ -18,7 +18,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.job import record, restored
+from seamarkd.coordinator.model.jobs.record import record, restored
 from seamarkd.runtime.guest_users import Guests
 from support.coordinator_bench import spec
 
@@ -60,7 +60,7 @@ def test_the_job_of_another_user_waits_for_its_turn() -> None:
     assert submit(core, "a", ALICE, nproc_per_node=3)[1]
     assert submit(core, "b", ALICE, nproc_per_node=2)[1] == []
     assert submit(core, "c", BOB, nproc_per_node=1)[1] == []
-    assert core.jobs["c"].sentence == "waits in the queue behind b"
+    assert core.jobs["c"].texts.sentence == "waits in the queue behind b"
 
 
 def test_a_job_that_could_never_run_is_refused_with_the_cure() -> None:
@@ -75,10 +75,12 @@ def test_a_job_whose_user_has_no_agent_says_how_to_start_one() -> None:
     core = suite("", ALICE, BOB)
     submit(core, "large", BOB, nproc_per_node=4)
     submit(core, "a", ALICE, nproc_per_node=4)
-    assert core.jobs["a"].sentence.endswith(f"free now: 0 on {ALICE}; lacks 4 slots on {ALICE}, used by large (4)")
+    assert core.jobs["a"].texts.sentence.endswith(
+        f"free now: 0 on {ALICE}; lacks 4 slots on {ALICE}, used by large (4)"
+    )
     core.handle(100.0, BOB.encode(), NodeHello(BOB, "i", "tcp://h:1", 4), BOB)
     core.tick(100.0)
-    assert core.jobs["a"].sentence == "waits for its user's agent: seamark up starts it"
+    assert core.jobs["a"].texts.sentence == "waits for its user's agent: seamark up starts it"
 
 
 def test_a_job_name_stays_with_its_first_user_after_a_restart() -> None:

@@ -29,7 +29,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.cli.run.progress import Returns
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.status import status
 from support.coordinator_bench import STORE, Bench, lost_node, restarted
 
 
@@ -43,8 +43,8 @@ class Hosts(Bench):
         env = {"SEAMARK_HOST_TIMEOUT": timeout}
         super().__init__(2, **{"min_nodes": 2, "max_nodes": 2, "nproc_per_node": 1, "env": env} | changes)
         if runs:
-            self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
-            self.core.from_lighthouse(self.now, Acknowledged(self.job.roster_request))
+            self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
+            self.core.from_lighthouse(self.now, Acknowledged(self.job.ranks.roster_request))
             for rank in range(2):
                 self.report_worker(rank)
             self.send(JobProgress("job", {"job/0": 5}, {}, tracked=snapshots))
@@ -105,8 +105,8 @@ def test_a_host_that_stays_silent_is_lost_after_the_timeout(options: dict[str, A
     hosts.cut()
     assert hosts.seconds_until_restart() == seconds
     if seconds is not None:
-        assert (hosts.job.sentence.partition(";")[0], hosts.causes()) == ("node n1 is lost", ["node n1 is gone"])
-        assert hosts.job.nodes_to_stop == {"n0"}
+        assert (hosts.job.texts.sentence.partition(";")[0], hosts.causes()) == ("node n1 is lost", ["node n1 is gone"])
+        assert hosts.job.ranks.nodes_to_stop == {"n0"}
         assert sum(hosts.core.history.records["n1"].faults.values()) == 1
 
 
@@ -131,8 +131,8 @@ def test_a_blip_leaves_no_trace_and_a_later_loss_is_handled(rank: int) -> None:
     assert returns.take(status(hosts.job, hosts.now)) == f"node n{rank} is back; the job continues without a restart"
     hosts.wait(60)
     job, record = hosts.job, hosts.core.history.records[f"n{rank}"]
-    assert (job.state, job.sentence, job.incidents.count, job.next_store_node) == ("RUNNING", "runs", 0, "")
-    assert (record.state, record.reason, record.faults, job.suspected_nodes) == ("up", "", {}, {})
+    assert (job.state, job.texts.sentence, job.incidents.count, job.tcp_store.next_node) == ("RUNNING", "runs", 0, "")
+    assert (record.state, record.reason, record.faults, job.network.suspected_nodes) == ("up", "", {}, {})
     hosts.cut(rank)
     returns.take(status(hosts.job, hosts.now))
     assert hosts.seconds_until_restart() == 30
@@ -180,7 +180,7 @@ def test_the_wait_ends_when_a_rank_enters_the_wrapper() -> None:
     hosts = Hosts(snapshots=False)
     hosts.cut(0)
     hosts.send(WorkerRegistered("job", "job/1", "g0r1"))
-    assert ([slot.node for slot in hosts.job.slots], hosts.job.next_store_node) == (["n1"], "n1")
+    assert ([slot.node for slot in hosts.job.slots], hosts.job.tcp_store.next_node) == (["n1"], "n1")
 
 
 def test_a_rank_that_dies_during_the_wait_restarts_the_job_without_the_silent_host() -> None:
@@ -188,8 +188,10 @@ def test_a_rank_that_dies_during_the_wait_restarts_the_job_without_the_silent_ho
     hosts.cut()
     hosts.wait(3)
     hosts.exit(0, -9)
-    assert hosts.job.sentence == "while node n1 did not answer, rank 0 killed by SIGKILL; all workers are restarted"
-    assert (hosts.job.nodes_to_stop, hosts.job.process_restarts) == ({"n0"}, 1)
+    assert (
+        hosts.job.texts.sentence == "while node n1 did not answer, rank 0 killed by SIGKILL; all workers are restarted"
+    )
+    assert (hosts.job.ranks.nodes_to_stop, hosts.job.process_restarts) == ({"n0"}, 1)
 
 
 def test_a_rank_that_has_died_on_the_silent_host_is_the_cause() -> None:
@@ -199,8 +201,8 @@ def test_a_rank_that_has_died_on_the_silent_host_is_the_cause() -> None:
     hosts.now += 0.5
     hosts.send(Beat("n1", "i", 0), b"n1")
     hosts.exit(1, -9)
-    assert (hosts.job.sentence, hosts.causes()) == ("rank 1 killed by SIGKILL; all workers are restarted", [])
-    assert hosts.job.nodes_to_stop == {"n0", "n1"}
+    assert (hosts.job.texts.sentence, hosts.causes()) == ("rank 1 killed by SIGKILL; all workers are restarted", [])
+    assert hosts.job.ranks.nodes_to_stop == {"n0", "n1"}
 
 
 def test_a_host_that_returns_without_its_ranks_is_not_back() -> None:
@@ -235,8 +237,8 @@ def test_a_job_that_is_stopped_waits_neither_for_the_silent_host_nor_for_its_blo
     hosts.cut()
     hosts.send(StopJob(1, "job", "SIGTERM", 30.0, True))
     assert {order.grace for order in hosts.told(StopWorkers)} == {2.0}
-    hosts.send(WorkersStopped(hosts.job.request, "job", 0), b"n0")
-    assert (hosts.job.state, hosts.job.incidents.count, hosts.job.former_nodes) == ("CANCELLED", 0, {"n1"})
+    hosts.send(WorkersStopped(hosts.job.ranks.request, "job", 0), b"n0")
+    assert (hosts.job.state, hosts.job.incidents.count, hosts.job.places.former_nodes) == ("CANCELLED", 0, {"n1"})
 
 
 def test_a_spare_is_warmed_when_the_wait_begins() -> None:
@@ -323,6 +325,6 @@ def test_the_other_hosts_hear_of_a_wait_for_as_long_as_it_lasts(snapshots: bool,
 def test_the_other_hosts_hear_of_the_wait_for_a_replacement() -> None:
     hosts = Hosts(timeout="0.1")
     hosts.cut()
-    hosts.send(WorkersStopped(hosts.job.request, "job", 0), b"n0")
+    hosts.send(WorkersStopped(hosts.job.ranks.request, "job", 0), b"n0")
     hosts.wait(20)
     assert (hosts.job.state, waiting_jobs(hosts)) == ("PENDING", ["job"])

@@ -27,7 +27,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.spares import RETRY_AFTER, REVIEW_INTERVAL
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.spares import MOST_JOBS, choose, wanted
+from seamarkd.coordinator.model.nodes.spares import MOST_JOBS, choose, wanted
 from support.coordinator_bench import STORE, Bench, lose_node, places, restarted, spec, start_all
 
 T = TypeVar("T", bound=Message)
@@ -39,7 +39,7 @@ class Cluster(Bench):
     def __init__(self, free: int = 1, *, wrapped: bool = True, **changes: Any) -> None:
         self.names = [f"n{number}" for number in range(2 + free)]
         super().__init__(len(self.names), **{"min_nodes": 2, "max_nodes": 2, "preload": ["torch"]} | changes)
-        self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
+        self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
         start_all(self, wrapped=wrapped)
         self.wait(1)
 
@@ -147,7 +147,7 @@ def test_at_a_restart_of_all_the_warm_node_gets_the_ranks_of_the_one_that_has_le
     bench = Cluster(free=2, wrapped=False)
     warm = bench.warm()
     lose_node(bench, "n0")
-    bench.send(WorkersStopped(bench.job.request, "job", 0), b"n1")
+    bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), b"n1")
     assert places(bench) == {0: warm, 1: warm, 2: "n1", 3: "n1"}
 
 
@@ -184,7 +184,7 @@ def test_a_failed_keeper_costs_the_job_nothing_and_its_node_is_tried_much_later(
     bench.report("n2", "failed")
     bench.wait(RETRY_AFTER - 1)
     assert not bench.sent(KeepWarm)
-    assert (bench.job.state, bench.job.process_restarts, bench.job.notice) == ("RUNNING", 0, "")
+    assert (bench.job.state, bench.job.process_restarts, bench.job.texts.notice) == ("RUNNING", 0, "")
     assert bench.warm() == "n2"
 
 
@@ -236,7 +236,7 @@ def test_a_drain_lets_the_ranks_stay_until_the_next_node_is_ready() -> None:
     )
     assert bench.sent(KeepWarm).keys() == {"n3"}
     assert not bench.ordered("move")
-    assert bench.job.sentence == "node n1 drains: why; the job trains until n3 has imported its modules"
+    assert bench.job.texts.sentence == "node n1 drains: why; the job trains until n3 has imported its modules"
     bench.report("n3", "starting")
     bench.wait(20)
     assert not bench.ordered("move")
@@ -276,7 +276,7 @@ def test_after_undrain_the_job_runs_as_before() -> None:
     bench.hello("n1")
     bench.report("n2", "ready")
     assert not bench.ordered("move")
-    assert bench.job.sentence == "runs"
+    assert bench.job.texts.sentence == "runs"
 
 
 NOWHERE = "have nowhere to go, because no other node has 2 free slots: the job"

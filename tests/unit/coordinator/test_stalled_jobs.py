@@ -19,7 +19,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.status import status
 from support.coordinator_bench import STORE, Bench
 
 
@@ -30,8 +30,8 @@ class TwoNodes(Bench):
         self.start()
 
     def start(self):
-        self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
-        self.core.from_lighthouse(self.now, Acknowledged(self.job.roster_request))
+        self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
+        self.core.from_lighthouse(self.now, Acknowledged(self.job.ranks.roster_request))
         for rank in range(2):
             process = self.job.generation, f"job/{rank}", f"g{self.job.generation}r{rank}", 100 + rank
             started = WorkerStarted(0, "job", *process, 0.0, "", f"n{rank}")
@@ -70,7 +70,7 @@ def test_a_slow_step_gets_more_time_whichever_node_has_reported_last(before, aft
     bench.steps = before
     assert bench.stall(1_000, ELSEWHERE, ELSEWHERE)[0] == 600
     for node in (b"n0", b"n1"):
-        bench.send(WorkersStopped(bench.job.request, "job", 0), node)
+        bench.send(WorkersStopped(bench.job.ranks.request, "job", 0), node)
     bench.start()
     bench.steps = after
     assert bench.stall(1_000, ELSEWHERE, ELSEWHERE)[0] == 1_000

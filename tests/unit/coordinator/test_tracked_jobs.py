@@ -50,8 +50,8 @@ def test_a_job_that_fails_at_the_same_step_is_delayed_and_given_up() -> None:
     bench, pauses = running(), 0
     while bench.job.state == "RUNNING" and bench.job.generation < 20:
         kill_after(bench, 7)
-        if bench.job.restart_at:
-            bench.now, pauses = bench.job.restart_at, pauses + 1
+        if bench.job.restart.at:
+            bench.now, pauses = bench.job.restart.at, pauses + 1
             bench.send(Beat("n0", "i", 1))
             bench.core.tick(bench.now)
         if bench.job.state == "STARTING":
@@ -90,7 +90,7 @@ def test_a_restart_does_not_wait_for_a_node_that_is_lost_meanwhile() -> None:
     bench.core.cluster.nodes["n1"].route = b"silent"
     bench.exit(0, 1)
     bench.all_stopped()
-    assert bench.job.nodes_to_stop == {"n1"}
+    assert bench.job.ranks.nodes_to_stop == {"n1"}
     lose_node(bench, "n1")
     bench.core.tick(bench.now)
     assert (bench.job.state, {slot.node for slot in bench.job.slots}) == ("STARTING", {"n0"})
@@ -122,7 +122,7 @@ def test_a_bug_is_tried_four_times_and_counts_against_no_host(error, tries, blam
             WorkerExited(0, "job", job.generation, "job/1", incarnation, 1, False, False, False, "", "/log", tail, 0)
         )
         bench.all_stopped()
-        bench.now = max(bench.now, job.restart_at)
+        bench.now = max(bench.now, job.restart.at)
         bench.send(Beat("n0", "i", 1))
         bench.core.tick(bench.now)
         if job.state == "STARTING":

@@ -36,7 +36,7 @@ class Hosts(Bench):
     def __init__(self, *, wrapped: bool = True, **changes: Any) -> None:
         super().__init__(nodes=0, nproc_per_node=1, min_nodes=2, max_nodes=2, **changes)
         self.introduce("abc")
-        self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
+        self.send(StoreReady(self.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
         start_all(self, wrapped=wrapped)
 
     def introduce(self, nodes: str) -> None:
@@ -60,7 +60,7 @@ class Hosts(Bench):
         return [told for effects in answers for told in to_the_lighthouse(effects, NodeLost)]
 
     def stopped(self, node: str, *, unknown: bool = False) -> None:
-        self.send(WorkersStopped(self.job.request, "job", self.job.generation, unknown), node.encode())
+        self.send(WorkersStopped(self.job.ranks.request, "job", self.job.generation, unknown), node.encode())
 
     def faults(self) -> list[tuple[str, str]]:
         return [
@@ -92,8 +92,8 @@ def test_a_new_store_on_a_node_that_the_ranks_have_left_is_not_stopped() -> None
     bench.introduce("a")
     bench.now += MOVE_RETRY
     assert receivers(bench.core.tick(bench.now), PrepareJob) == [b"a"]
-    effects = bench.send(StoreReady(bench.job.request, "job", "10.0.0.2", 20400, MOVED), b"a")
-    assert (bench.job.store_node, receivers(effects, StopWorkers)) == ("a", [])
+    effects = bench.send(StoreReady(bench.job.ranks.request, "job", "10.0.0.2", 20400, MOVED), b"a")
+    assert (bench.job.tcp_store.node, receivers(effects, StopWorkers)) == ("a", [])
 
 
 def test_the_lighthouse_stops_waiting_for_a_store_that_turns_out_to_run() -> None:
@@ -104,7 +104,7 @@ def test_the_lighthouse_stops_waiting_for_a_store_that_turns_out_to_run() -> Non
     lighthouse.tick(INTRODUCTION_TIME)
     assert lighthouse.groups["job"].quorum.store_ended
     bench.introduce("a")
-    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE), b"a")
+    bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE), b"a")
     (told,) = to_the_lighthouse(bench.core.tick(bench.now), StoreLost)
     lighthouse.handle(INTRODUCTION_TIME, b"coordinator", told)
     assert not lighthouse.groups["job"].quorum.store_ended
@@ -119,7 +119,7 @@ def test_each_reboot_that_restarts_all_ranks_is_one_fault_of_its_host(policy: st
         bench.introduce("a")
         bench.stopped("a", unknown=True)
         bench.stopped("b")
-        bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+        bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
         start_all(bench, wrapped=False)
         assert (bench.job.state, bench.faults()) == ("RUNNING", [("a", "node a has rebooted")] * number)
 

@@ -24,8 +24,8 @@ from seamark.protocol.messages import (
     WorkerRegistered,
 )
 from seamarkd.common.last_lines import GOES_ON
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.outages import Outage, pause_before_try
+from seamarkd.coordinator.model.failures.outages import Outage, pause_before_try
+from seamarkd.coordinator.model.jobs.status import status
 from support.coordinator_bench import Bench
 
 BUSY = "urllib.error.HTTPError: HTTP Error 502: Bad Gateway"
@@ -70,7 +70,7 @@ class Training:
 
     def go_on(self) -> bool:
         """Lets the pause pass, and starts the workers. Returns False if the job ends instead."""
-        self.pauses.append(max(0.0, self.job.restart_at - self.bench.now))
+        self.pauses.append(max(0.0, self.job.restart.at - self.bench.now))
         self.wait(self.pauses[-1])
         self.bench.core.tick(self.bench.now)
         if self.job.state != "STARTING":
@@ -103,9 +103,14 @@ def test_a_job_tries_for_15_minutes_and_uses_up_no_limit() -> None:
     assert training.failures_until_the_end() == 34
     job = training.job
     assert training.pauses[:7] == [0.0, 2.0, 4.0, 8.0, 15.0, 30.0, 30.0]
-    assert (job.outcome, job.budget.spent, job.progress.faults, job.process_restarts) == ("FAILED", [], [], 33)
-    assert job.result.startswith(f"rank 1 raised {BUSY}; the job has failed 34 times in 901 s without progress")
-    assert job.log_tail[-1] == BUSY
+    assert (job.ending.outcome, job.restart.budget.spent, job.restart.progress.faults, job.process_restarts) == (
+        "FAILED",
+        [],
+        [],
+        33,
+    )
+    assert job.ending.result.startswith(f"rank 1 raised {BUSY}; the job has failed 34 times in 901 s without progress")
+    assert job.ending.log_tail[-1] == BUSY
 
 
 def test_the_time_begins_again_after_progress() -> None:
@@ -120,7 +125,7 @@ def test_a_job_without_snapshots_does_not_repeat_its_steps_for_ever() -> None:
     short, long = Training(), Training()
     assert short.failures_until_the_end(50, lasting=200.0) == 6
     assert long.failures_until_the_end(50, lasting=2_000.0) == 6
-    assert "--max-restarts are used up" in long.job.result
+    assert "--max-restarts are used up" in long.job.ending.result
 
 
 @pytest.mark.parametrize(
@@ -171,7 +176,7 @@ def test_a_job_waits_for_its_own_bucket_except_at_its_first_start(step: int, sta
         training.bench.send(AbortJob("job", member, process.incarnation, unreachable("the connection is refused")))
     training.exit(0, code=130)
     training.bench.all_stopped()
-    assert (training.job.state, training.job.budget.spent) == (state, [])
+    assert (training.job.state, training.job.restart.budget.spent) == (state, [])
 
 
 def test_a_resumed_run_waits_in_its_setup_and_is_cancelled_at_once() -> None:
@@ -180,13 +185,13 @@ def test_a_resumed_run_waits_in_its_setup_and_is_cancelled_at_once() -> None:
         training.fail("/run")
         assert training.go_on()
     training.fail("/run")
-    bench, job, restart_at = training.bench, training.job, training.job.restart_at
+    bench, job, restart_at = training.bench, training.job, training.job.restart.at
     times = r"tries again in 8 s, at \d\d:\d\d:\d\d \S+, and keeps trying until \d\d:\d\d:\d\d \S+"
     assert re.fullmatch(
         f"rank 1 raised {BUSY}; this may be an outage, so the job {times}", status(job, bench.now).sentence
     )
     bench.all_stopped()
-    assert job.restart_at == restart_at, "a repeated answer of the node is no further failure"
+    assert job.restart.at == restart_at, "a repeated answer of the node is no further failure"
     bench.send(StopJob(1, "job", "by the user"))
     bench.all_stopped()
     assert job.state == "CANCELLED"
@@ -212,7 +217,7 @@ def test_the_exit_of_another_rank_counts_unless_it_follows_from_the_outage(
     training.bench.all_stopped()
     job = training.job
     assert (job.state, job.process_restarts) == ("STARTING", 1)
-    assert (len(job.budget.spent), "outage" in job.restarted_because) == (0 if is_outage else 1, is_outage)
+    assert (len(job.restart.budget.spent), "outage" in job.restart.reason) == (0 if is_outage else 1, is_outage)
 
 
 def test_a_lost_peer_belongs_to_the_outage_until_the_job_makes_progress() -> None:
@@ -221,13 +226,13 @@ def test_a_lost_peer_belongs_to_the_outage_until_the_job_makes_progress() -> Non
     training.fail()
     for step in (0, 0, 0, 30):
         assert training.go_on()
-        assert training.job.restarted_because.startswith(f"rank 1 raised {BUSY}")
+        assert training.job.restart.reason.startswith(f"rank 1 raised {BUSY}")
         training.wait(1.0)
         if step:
             training.train(step)
         training.exit(0, PEER)
         training.bench.all_stopped()
-    assert len(training.job.budget.spent) == 1
+    assert len(training.job.restart.budget.spent) == 1
 
 
 def test_an_abort_during_an_outage_is_no_evidence_against_the_host() -> None:
@@ -247,4 +252,4 @@ def test_the_outage_of_a_program_does_not_excuse_a_bug_in_the_next_one() -> None
     training.wait(1.0)
     training.exit(0, BUG)
     training.bench.all_stopped()
-    assert len(training.job.budget.spent) == 1
+    assert len(training.job.restart.budget.spent) == 1

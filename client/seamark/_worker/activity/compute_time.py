@@ -2,7 +2,7 @@
 
 All ranks of a job need the same time for a step, because the fast ones wait for the slow one. So the waits are timed,
 with CUDA events if the rank uses a GPU. Nothing here waits for the GPU: events are read some steps later. The results
-go to the progress page, and the coordinator compares them (``seamarkd.coordinator.model.pace``).
+go to the progress page, and the coordinator compares them (``seamarkd.coordinator.model.training.pace``).
 
 Steps are measured rarely, except in a burst at the start and after each change of the step time.
 """

@@ -1,7 +1,7 @@
 """Records signs of a training function's progress, even if it never calls ``ping()``.
 
 The worker writes these signs to its progress page. After a fault its agent reports them, and the coordinator decides
-whether restarts still help (``seamarkd.coordinator.model.restart_limits``).
+whether restarts still help (``seamarkd.coordinator.model.failures.restart_limits``).
 """
 
 from __future__ import annotations

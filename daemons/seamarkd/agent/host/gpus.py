@@ -1,6 +1,6 @@
 """Lists this host's GPUs, and sets the environment variables that make a job's GPUs visible to its workers.
 
-``coordinator/model/gpus.py`` assigns the GPUs.
+``coordinator/model/nodes/gpus.py`` assigns the GPUs.
 """
 
 from __future__ import annotations

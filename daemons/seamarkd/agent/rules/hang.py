@@ -6,7 +6,7 @@ ranks, and the lighthouse acts once all ranks are idle (``seamarkd.lighthouse.ha
 to each rank individually.
 
 Outside the restart wrapper a restart is expensive. There the agent only describes what a stalled rank does
-(`HangWatch.stall`), and the coordinator decides (``seamarkd.coordinator.model.waits``).
+(`HangWatch.stall`), and the coordinator decides (``seamarkd.coordinator.model.failures.waits``).
 """
 
 from __future__ import annotations

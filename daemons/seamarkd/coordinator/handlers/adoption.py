@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import Incident, Roster
-from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.shards.records import SavedShards
 
 SETTLE_TIME = 10.0

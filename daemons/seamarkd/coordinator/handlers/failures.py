@@ -16,25 +16,18 @@ from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, TERMINATE
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.drill import Drill
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.fault_causes import first_cause, host_at_start, no_further
-from seamarkd.coordinator.model.job import (
-    Job,
-    State,
-    has_progressed,
-    is_in_drill,
-    job_health,
-    run_of,
-    slot_index,
-    success,
-    suspects_outage,
-    unwrapped,
-)
-from seamarkd.coordinator.model.notes import add_note
-from seamarkd.coordinator.model.policy import PolicyEvent, decide
-from seamarkd.coordinator.model.restart_limits import LONG_RUN
-from seamarkd.coordinator.model.restore_errors import why_no_restart
+from seamarkd.coordinator.model.failures.drill import Drill
+from seamarkd.coordinator.model.failures.fault_causes import first_cause, host_at_start, no_further
+from seamarkd.coordinator.model.failures.interruptions import is_in_drill
+from seamarkd.coordinator.model.failures.policy import PolicyEvent, decide
+from seamarkd.coordinator.model.failures.restart_limits import LONG_RUN
+from seamarkd.coordinator.model.failures.restore_errors import why_no_restart
+from seamarkd.coordinator.model.jobs.job import Job, job_health, run_of, slot_index
+from seamarkd.coordinator.model.jobs.notes import add_note
+from seamarkd.coordinator.model.jobs.parts import State
+from seamarkd.coordinator.model.jobs.progress import has_progressed, suspects_outage
+from seamarkd.coordinator.model.jobs.results import success, unwrapped
 
 UNSEEN_CHECKPOINTS = (
     "if this script resumes from checkpoints of its own, name their directory in --checkpoint-dir: then only the "
@@ -54,11 +47,11 @@ class Failures:
         """Handles the exit of a current-generation worker that was not ordered to stop."""
         rank = report.member.rpartition("/")[2]
         if has_finished(job, report):
-            job.finished.add(report.member)
+            job.ranks.finished.add(report.member)
             return self._apply_policy(now, job, "worker-finished", "")
-        job.log_tail = report.log_tail
+        job.ending.log_tail = report.log_tail
         if report.discarded:
-            job.discarded.add(report.member)
+            job.ranks.discarded.add(report.member)
             why = f"the job's rank assignment discarded rank {rank}"
             return self._apply_policy(now, job, "worker-discarded", why)
         how = failure(report.status, report.log_tail, oom_kill=report.oom_kill)
@@ -68,12 +61,12 @@ class Failures:
             result = f"rank {rank} {how}: the job was aborted (RestartAbort)"
             return self._lifecycle.end(now, job, "ABORTED", result)
         if report.replacement:
-            job.budget.spend(now)
+            job.restart.budget.spend(now)
             job.process_restarts += report.charged
             process = job.processes.get(report.member)
             if process is None or process.incarnation != report.replacement:
                 # Otherwise this report is late, and the replacement runs already.
-                job.sentence = f"rank {rank} {how}; a replacement joins"
+                job.texts.sentence = f"rank {rank} {how}; a replacement joins"
             # Independent ranks each hit a script error on their own. With the wrapper, the other ranks continue.
             if job.spec.independent and (hopeless := _can_not_start(now, job, report)):
                 return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
@@ -81,11 +74,11 @@ class Failures:
         if report.drains:
             node = slot_index(job).by_member[report.member].node
             return self.node_lost(now, job, node, drains=report.drains)
-        job.failed.add(report.member)
-        if job.drill is not None and is_in_drill(job):
-            return self._restart_after_drill(now, job, job.drill)
-        job.hangs = job.hangs or bool(report.hang)
-        if trapped := why_no_restart(job.restore_errors.repeated_in(job.generation)):
+        job.ranks.failed.add(report.member)
+        if job.restart.drill is not None and is_in_drill(job):
+            return self._restart_after_drill(now, job, job.restart.drill)
+        job.restart.hangs = job.restart.hangs or bool(report.hang)
+        if trapped := why_no_restart(job.restart.restore_errors.repeated_in(job.generation)):
             return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}; {trapped}")
         # The same error of a GPU at two starts is no mistake of the script, if there are other hosts to try.
         may_be_the_host = len(self._cluster.nodes) > 1 and sign_in_exit(report)
@@ -96,38 +89,38 @@ class Failures:
 
     def _restart_after_drill(self, now: float, job: Job, drill: Drill) -> list[Effect]:
         """Restarts all workers as after a kill, under any policy and without a charge."""
-        job.progress.excuse(now, run_of(job, 0))
-        job.log_tail = []
+        job.restart.progress.excuse(now, run_of(job, 0))
+        job.ending.log_tail = []
         # The rank has completed steps, although its agent may not have reported them yet.
-        job.last_step_at = now
+        job.steps.last_at = now
         return self._lifecycle.restart(now, job, f"{drill.text}; all workers are restarted", after_fault=True)
 
     def loop_hangs(self, now: float, job: Job, why: str) -> list[Effect]:
         """Restarts all workers after a hang outside the wrapper, where an in-process restart is not possible."""
-        job.hangs = True
+        job.restart.hangs = True
         return self.charged_restart(now, job, why)
 
     def progressed(self, now: float, job: Job, at: float = math.inf) -> list[Effect]:
         """Records a checkpoint made at time ``at`` (default: now). Earlier faults and restarts no longer count."""
-        job.progress.saved(job.progress.run_at(at, run_of(job, job.iteration)))
+        job.restart.progress.saved(job.restart.progress.run_at(at, run_of(job, job.iteration)))
         return self.renew_budget(now, job, at)
 
     def renew_budget(self, now: float, job: Job, before: float) -> list[Effect]:
         """Refunds the restarts charged before the time ``before``, and sends the nodes their new allowance."""
-        if job.budget.renew(before) and job.state == "RUNNING":
+        if job.restart.budget.renew(before) and job.state == "RUNNING":
             return self._cluster.update_nodes(now, job)
         return []
 
     def tick(self, now: float, job: Job) -> list[Effect]:
         """Treats an hour without a fault as progress, for a running job that does not report progress."""
-        began = max(job.generation_started_at, job.iteration_started_at, *job.budget.spent[-1:])
-        return self.progressed(now, job) if job.progress.shows_nothing and now - began >= LONG_RUN else []
+        began = max(job.restart.generation_started_at, job.restart.iteration_started_at, *job.restart.budget.spent[-1:])
+        return self.progressed(now, job) if job.restart.progress.shows_nothing and now - began >= LONG_RUN else []
 
     def if_no_further(self, now: float, job: Job) -> list[Effect]:
         """Replaces all processes, or ends the job, if it keeps restarting without making progress."""
-        match job.progress.verdict(now, job.generation) if job.state == "RUNNING" else "go-on":
+        match job.restart.progress.verdict(now, job.generation) if job.state == "RUNNING" else "go-on":
             case "replace":
-                cause, job.log_tail = first_cause(job)
+                cause, job.ending.log_tail = first_cause(job)
                 return self.charged_restart(now, job, f"in-process restarts make no progress: {cause}")
             case "end":
                 return self.end_unless_checkpointed(now, job, no_further(job))
@@ -140,9 +133,9 @@ class Failures:
         """Restarts all workers and charges ``--max-restarts``. The job ends when no restart is left."""
         sentence = f"{why}; all workers are restarted"
         is_deferred = after_fault and suspects_outage(job)
-        if not is_deferred and job.budget.spend(now):
+        if not is_deferred and job.restart.budget.spend(now):
             job.process_restarts += 1
-            job.notice = notice or job.notice
+            job.texts.notice = notice or job.texts.notice
             return self._lifecycle.restart(now, job, sentence, after_fault=after_fault)
         match job.spec.max_restarts:
             case 0:
@@ -153,10 +146,15 @@ class Failures:
                 tried = f"the {most} restarts of --max-restarts are used up"
         if is_deferred:
             # When all ranks have stopped, the restart is charged after all unless the outage has caused it.
-            job.provisional_result = f"{why}, and {tried}"
+            job.ending.provisional_result = f"{why}, and {tried}"
             return self._lifecycle.restart(now, job, sentence, after_fault=True, is_quiet=True)
-        if job.progress.faults and job.progress.shows_nothing and not job.wrapped and not job.spec.checkpoint_dir:
-            add_note(job.notes, UNSEEN_CHECKPOINTS)
+        if (
+            job.restart.progress.faults
+            and job.restart.progress.shows_nothing
+            and not job.script.wrapped
+            and not job.spec.checkpoint_dir
+        ):
+            add_note(job.texts.notes, UNSEEN_CHECKPOINTS)
         cause, _ = first_cause(job)
         first = f"; first cause: {cause}" if cause and cause not in why else ""
         return self.end_unless_checkpointed(now, job, f"{why}, and {tried}{first}")
@@ -170,10 +168,10 @@ class Failures:
             # The job has started before, so another try may succeed.
             return self.charged_restart(now, job, why)
         # The ranks of a new job have not met yet. Without a wrapper they never do, so only the time can tell.
-        is_new = job.generation == 0 and job.iteration < 0 and not job.last_step_at
-        is_new = is_new and now + self._cluster.unix_offset < job.placed_at + job.spec.start_timeout
+        is_new = job.generation == 0 and job.iteration < 0 and not job.steps.last_at
+        is_new = is_new and now + self._cluster.unix_offset < job.places.placed_at + job.spec.start_timeout
         starts = {"PENDING": True, "STARTING": True, "RUNNING": is_new}
-        starts["RESTARTING"] = not job.nodes_to_stop and not job.restart_at
+        starts["RESTARTING"] = not job.ranks.nodes_to_stop and not job.restart.at
         return self._lifecycle.end(now, job, "FAILED", why) if starts.get(job.state) else []
 
     def end_unless_checkpointed(self, now: float, job: Job, result: str) -> list[Effect]:
@@ -183,7 +181,7 @@ class Failures:
         """
         if not job.spec.max_restarts or not job.spec.checkpoint_dir:
             return self._lifecycle.end(now, job, "FAILED", result)
-        job.provisional_result = result
+        job.ending.provisional_result = result
         return self._lifecycle.restart(now, job, f"{result}; the job fails unless a new checkpoint is found")
 
     def node_lost(
@@ -198,7 +196,9 @@ class Failures:
         if job.state == "STARTING" and node not in self._cluster.nodes and now < self._cluster.settles_at:
             # This coordinator has just started, and the node's agent may not have found it yet.
             return []
-        members = {slot.member for slot in slot_index(job).by_node.get(node, ())} - job.finished - job.failed
+        members = (
+            {slot.member for slot in slot_index(job).by_node.get(node, ())} - job.ranks.finished - job.ranks.failed
+        )
         known = self._cluster.nodes.get(node)
         draining = drains or (known.draining if known is not None else "")
         effects: list[Effect] = []
@@ -229,19 +229,19 @@ class Failures:
     ) -> list[Effect]:
         if not members or job.state not in ("STARTING", "RUNNING"):
             return []
-        job.former_nodes.add(node)
-        job.failed |= members
+        job.places.former_nodes.add(node)
+        job.ranks.failed |= members
         health = job_health(job)
-        if job.completed and (health.workers_running == 0 or health.policy != "replace"):
+        if job.ranks.completed and (health.workers_running == 0 or health.policy != "replace"):
             # The function has returned on all ranks, and no rank is left that may call another one.
-            job.failed -= members
-            job.finished |= members
+            job.ranks.failed -= members
+            job.ranks.finished |= members
             return self._apply_policy(now, job, "worker-finished", "")
         goes_on = decide("node-lost", health) in ("fill", "go-on")
         if goes_on:
             # The members lose their slots even without a replacement. Workers that come back with the node are stopped.
             job.slots = [slot for slot in job.slots if slot.node != node]
-            job.failed -= members
+            job.ranks.failed -= members
             for member in members:
                 if member in job.processes and not job.processes[member].alive:
                     del job.processes[member]
@@ -261,11 +261,11 @@ class Failures:
             case "succeed":
                 done = job.shards is None or job.shards.complete
                 # The latest failure may be one from which the job has recovered.
-                job.log_tail = job.log_tail if done else job.failed_shard_lines
+                job.ending.log_tail = job.ending.log_tail if done else job.ending.failed_shard_lines
                 outcome: State = "SUCCEEDED" if done else "FAILED"
                 return self._lifecycle.end(now, job, outcome, success(job), code=RANKS_FINISHED)
             case "fail":
-                left = len(job.slots) - len(job.discarded)
+                left = len(job.slots) - len(job.ranks.discarded)
                 ranks_are = "1 rank is" if left == 1 else f"{left} ranks are"
                 result = f"{why}: {ranks_are} left, fewer than {job.spec.min_ranks}"
                 return self._lifecycle.end(now, job, "FAILED", result)
@@ -280,7 +280,9 @@ class Failures:
                     return self.charged_restart(now, job, why, notice=unwrapped(job), after_fault=fault)
                 return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=fault)
             case _:
-                job.sentence = f"{why}; {groups} {'continues' if is_one else 'continue'}" if why else job.sentence
+                job.texts.sentence = (
+                    f"{why}; {groups} {'continues' if is_one else 'continue'}" if why else job.texts.sentence
+                )
                 return [persist(job)]
 
 
@@ -300,5 +302,5 @@ def _can_not_start(now: float, job: Job, report: WorkerExited) -> str:
     process = job.processes.get(report.member)
     lived = now - process.started_at if process is not None else 0.0
     if report.replacement:
-        return job.progress.start_failed(report.member, report.incarnation, error, lived)
-    return job.progress.start_failed("", job.generation, error, lived)
+        return job.restart.progress.start_failed(report.member, report.incarnation, error, lived)
+    return job.restart.progress.start_failed("", job.generation, error, lived)

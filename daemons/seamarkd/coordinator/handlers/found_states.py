@@ -6,8 +6,8 @@ from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
 from seamark.protocol.messages import FoundStates, JobSpec
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.saves import take_found
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.training.saves import take_found
 
 
 def place_to_read(spec: JobSpec) -> str:
@@ -18,8 +18,8 @@ def place_to_read(spec: JobSpec) -> str:
 
 def states_found(job: Job, found: FoundStates | None) -> list[Effect]:
     """Records the states that earlier jobs have left. Each host's command may report them, and the first counts."""
-    if found is None or not job.unread or job.state in ENDED:
+    if found is None or not job.saves.unread or job.state in ENDED:
         return []
-    job.unread = ""
-    take_found(job.disks, found)
+    job.saves.unread = ""
+    take_found(job.saves.disks, found)
     return [persist(job)]

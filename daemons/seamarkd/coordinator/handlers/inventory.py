@@ -51,9 +51,10 @@ from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.nodes import Nodes
 from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.gpus import uses_of
-from seamarkd.coordinator.model.job import Job, JobRecord
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.record import JobRecord
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.nodes.gpus import uses_of
 from seamarkd.coordinator.shards.records import SavedShards
 
 log = logging.getLogger(__name__)
@@ -132,11 +133,11 @@ class Inventory:
         if not roster.present:
             return False
         if known.state == "PENDING":
-            return roster.submission == known.submission
+            return roster.submission == known.origin.submission
         if known.state not in ENDED:
             return False
-        return known.has_ended_unseen or (
-            roster.submission != known.submission and known.submission in self._ended_in_copy
+        return known.ending.has_ended_unseen or (
+            roster.submission != known.origin.submission and known.origin.submission in self._ended_in_copy
         )
 
     def _unknown(self, now: float, known: Job | None, roster: Roster, user: str) -> OpenJob:
@@ -155,7 +156,7 @@ class Inventory:
 
         They belong to a job that now runs elsewhere or was resubmitted.
         """
-        same = (roster.submission, roster.generation) == (known.submission, known.generation)
+        same = (roster.submission, roster.generation) == (known.origin.submission, known.generation)
         has_place = known.state not in ENDED and any(slot.node == node for slot in known.slots)
         if same or not roster.present or has_place:
             # A node with a place in the job gets the present roster, and ends older ranks by itself.
@@ -225,7 +226,7 @@ class Inventory:
             stops = [effect for node in job.mute for effect in self._cluster.to_node(node, order)]
             return [*stops, Send(route, self._status(now, request.job, job, request.request))]
         taken = self._take(now, request.job, job, replace(adopted(job, now), state="RUNNING"))
-        taken.former_nodes |= job.rosters.keys() | job.mute.keys()
+        taken.places.former_nodes |= job.rosters.keys() | job.mute.keys()
         code = request.code or coded_stop(request.reason)
         ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}", code=code)
         return [*ended, Send(route, status(taken, now, request.request))]
@@ -299,12 +300,12 @@ class Inventory:
 
     def _adopt(self, now: float, name: str, job: OpenJob) -> list[Effect]:
         taken = self._take(now, name, job, adopted(job, now))
-        known = job.record is not None and job.record.submission == taken.submission
+        known = job.record is not None and job.record.submission == taken.origin.submission
         log.info(
             "the nodes run this job, and the coordinator has taken control of it", extra={"job": name, "in_copy": known}
         )
         # The nodes report their workers when they introduce themselves, and get the roster.
-        self._nodes.ask_again({slot.node for slot in taken.slots} | {taken.store_node})
+        self._nodes.ask_again({slot.node for slot in taken.slots} | {taken.tcp_store.node})
         ask = ToLighthouse(SnapshotRequest(self._cluster.next_request(), name))
         return [persist(taken, fresh=not known), *self._cluster.announce(now, taken), ask]
 

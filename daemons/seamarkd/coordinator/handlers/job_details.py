@@ -9,7 +9,7 @@ from seamark.protocol.messages import JobDetails, JobSpec, SlotHolder
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
 
 HOLDERS = 8
 """Maximum number of slot-holding jobs listed for a queued job. Jobs with the most slots come first."""
@@ -21,30 +21,34 @@ EXPLAINED = 50
 
 def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
     """The details of all jobs for ``seamark status``."""
-    waiting = sorted((job for job in cluster.jobs.values() if job.state == "PENDING"), key=lambda job: job.submitted_at)
+    waiting = sorted(
+        (job for job in cluster.jobs.values() if job.state == "PENDING"), key=lambda job: job.origin.submitted_at
+    )
     found = {name: _details(job) for name, job in cluster.jobs.items()}
     return found | {job.spec.name: _with_holders(cluster, now, job) for job in waiting[:EXPLAINED]}
 
 
 def _details(job: Job) -> JobDetails:
     slowness = job.pace.slowness if job.state == "RUNNING" else None
-    return JobDetails(job.submitter, job.began_at, finished=_finished(job), slowness=slowness)
+    return JobDetails(job.origin.submitter, job.origin.began_at, finished=_finished(job), slowness=slowness)
 
 
 def _finished(job: Job) -> list[str]:
     """Returns the finished or discarded members that still hold a slot."""
-    done = job.finished | job.discarded if job.state not in ENDED else set()
+    done = job.ranks.finished | job.ranks.discarded if job.state not in ENDED else set()
     return [slot.member for slot in job.slots if slot.member in done] if done else []
 
 
 def _with_holders(cluster: Cluster, now: float, job: Job) -> JobDetails:
     lacks = lacking(job.spec, cluster.free(now, job), _sizes(cluster, job))
-    return JobDetails(job.submitter, job.began_at, sum(lacks.values()), _holders(cluster, job, lacks)[:HOLDERS])
+    return JobDetails(
+        job.origin.submitter, job.origin.began_at, sum(lacks.values()), _holders(cluster, job, lacks)[:HOLDERS]
+    )
 
 
 def _sizes(cluster: Cluster, job: Job) -> dict[str, int]:
     """All slots of each node that may run the job."""
-    return {name: node.slots for name, node in cluster.nodes.items() if node.user == job.user}
+    return {name: node.slots for name, node in cluster.nodes.items() if node.user == job.origin.user}
 
 
 def _holders(cluster: Cluster, job: Job, lacks: Collection[str]) -> list[SlotHolder]:
@@ -52,7 +56,7 @@ def _holders(cluster: Cluster, job: Job, lacks: Collection[str]) -> list[SlotHol
     # The nodes of a shared cluster are all on one host, and share its slots.
     is_shared = any(node.user for node in cluster.nodes.values())
     holders = [
-        SlotHolder(other.spec.name, count, other.placed_at)
+        SlotHolder(other.spec.name, count, other.places.placed_at)
         for other in cluster.jobs.values()
         if other is not job and other.state not in ENDED
         if (count := sum(count for node, count in slots_by_node(other).items() if is_shared or node in lacks))
@@ -78,16 +82,16 @@ def out_of_use(cluster: Cluster, job: Job, lost: Mapping[str, int]) -> dict[str,
         job: the job, which waits for slots.
         lost: the slots of each lost node.
     """
-    found = {name: ("lost", slots) for name, slots in lost.items() if not job.user}
+    found = {name: ("lost", slots) for name, slots in lost.items() if not job.origin.user}
     for name, node in cluster.nodes.items():
         why = f"drains: {node.draining}" if node.draining else node.unhealthy and f"unhealthy: {node.unhealthy}"
         why = f"in quarantine: {cluster.quarantined[name]}" if name in cluster.quarantined else why
-        if why and node.user == job.user and name not in found:
+        if why and node.user == job.origin.user and name not in found:
             found[name] = (why, node.slots)
     return {
         name: why
         for name, (why, slots) in sorted(found.items())
-        if slots >= job.spec.nproc_per_node and (not job.only_on or name in job.only_on)
+        if slots >= job.spec.nproc_per_node and (not job.places.only_on or name in job.places.only_on)
     }
 
 

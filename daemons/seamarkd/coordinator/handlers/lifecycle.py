@@ -41,35 +41,32 @@ from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.spares import give_up
-from seamarkd.coordinator.model import outages
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
-from seamarkd.coordinator.model.drill import ENDED_FIRST, is_awaited
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.fault_causes import count_fault, no_further, with_findings
-from seamarkd.coordinator.model.gpus import assign
-from seamarkd.coordinator.model.interruptions import FORGOTTEN, as_event, cause_of_restart, of_whole_job, root_cause
-from seamarkd.coordinator.model.job import (
-    Job,
-    State,
-    dataset_status,
-    job_health,
-    open_outage,
-    outage_timeout_of,
-    run_of,
-    slots_by_node,
-    success,
-    suspects_outage,
-    take_store,
-    without_environment,
+from seamarkd.coordinator.model.failures import outages
+from seamarkd.coordinator.model.failures.drill import ENDED_FIRST, is_awaited
+from seamarkd.coordinator.model.failures.fault_causes import count_fault, no_further, with_findings
+from seamarkd.coordinator.model.failures.interruptions import (
+    FORGOTTEN,
+    as_event,
+    cause_of_restart,
+    of_whole_job,
+    root_cause,
 )
-from seamarkd.coordinator.model.links import connected
-from seamarkd.coordinator.model.node_states import begins_fault
-from seamarkd.coordinator.model.notes import add_note
-from seamarkd.coordinator.model.outcomes import at_restart, decisions
-from seamarkd.coordinator.model.placement import fill, place, waits_for
-from seamarkd.coordinator.model.policy import decide
-from seamarkd.coordinator.model.queue import free_in_turn, in_order, waits_for_other_jobs
-from seamarkd.coordinator.model.spares import warm_first
+from seamarkd.coordinator.model.failures.outcomes import at_restart, decisions
+from seamarkd.coordinator.model.failures.policy import decide
+from seamarkd.coordinator.model.jobs.job import Job, dataset_status, job_health, run_of, slots_by_node, take_store
+from seamarkd.coordinator.model.jobs.notes import add_note
+from seamarkd.coordinator.model.jobs.parts import State
+from seamarkd.coordinator.model.jobs.progress import open_outage, outage_timeout_of, suspects_outage
+from seamarkd.coordinator.model.jobs.record import without_environment
+from seamarkd.coordinator.model.jobs.results import success
+from seamarkd.coordinator.model.nodes.gpus import assign
+from seamarkd.coordinator.model.nodes.links import connected
+from seamarkd.coordinator.model.nodes.node_states import begins_fault
+from seamarkd.coordinator.model.nodes.placement import fill, place, waits_for
+from seamarkd.coordinator.model.nodes.queue import free_in_turn, in_order, waits_for_other_jobs
+from seamarkd.coordinator.model.nodes.spares import warm_first
 from seamarkd.runtime.unexpected import concerning
 
 log = logging.getLogger(__name__)
@@ -124,7 +121,7 @@ def change_state(job: Job, event: Event, cause: str) -> None:
 
 
 def _only_on(job: Job) -> str:
-    return f"its ranks may run only on {listed(job.only_on)}"
+    return f"its ranks may run only on {listed(job.places.only_on)}"
 
 
 class Lifecycle:
@@ -152,8 +149,8 @@ class Lifecycle:
         free = warm_first(job, cluster.free(now, job))
         missing = ""
         if hosts := cluster.expected:
-            free, has_run = hosts.in_order(free), job.queued_since >= 0 or job.state != "PENDING"
-            waited = now - max(job.submitted_at, job.queued_since) if job.state == "PENDING" else 0.0
+            free, has_run = hosts.in_order(free), job.places.queued_since >= 0 or job.state != "PENDING"
+            waited = now - max(job.origin.submitted_at, job.places.queued_since) if job.state == "PENDING" else 0.0
             usable = connected(list(free), cluster.links)
             if result := hosts.gives_up(waited, job.spec, usable, has_run=has_run):
                 return self.end(now, job, "FAILED", result, code=HOSTS_MISSING)
@@ -163,16 +160,16 @@ class Lifecycle:
             in_turn, earlier = free_in_turn(cluster, now, job, free)
             slots = place(job.spec, in_turn, cluster.links)
             if slots is None:
-                job.sentence = f"waits in the queue behind {listed(earlier)}"
-                job.is_queued = True
+                job.texts.sentence = f"waits in the queue behind {listed(earlier)}"
+                job.texts.is_queued = True
                 return []
         before = set(slots_by_node(job))
         if slots is None:
-            job.former_nodes |= before
+            job.places.former_nodes |= before
             job.slots = []
-            job.is_queued = not missing and waits_for_other_jobs(cluster, job, free)
-            agent_away = bool(job.user) and not cluster.serves(now, job.user)
-            job.sentence = waits_for(
+            job.texts.is_queued = not missing and waits_for_other_jobs(cluster, job, free)
+            agent_away = bool(job.origin.user) and not cluster.serves(now, job.origin.user)
+            job.texts.sentence = waits_for(
                 job.spec,
                 free,
                 cluster.links,
@@ -181,54 +178,54 @@ class Lifecycle:
                 in_use=in_use(cluster, job, free),
                 missing=missing,
             )
-            if job.only_on:
-                job.sentence += f"; {_only_on(job)}"
+            if job.places.only_on:
+                job.texts.sentence += f"; {_only_on(job)}"
             if job.state == "PENDING":
                 return []
-            job.queued_since = now
-            change_state(job, "no-room", job.sentence)
+            job.places.queued_since = now
+            change_state(job, "no-room", job.texts.sentence)
             return [persist(job), *cluster.notify_followers(job)]
         nodes = dict.fromkeys(slot.node for slot in slots)
-        former = (job.former_nodes | before) - nodes.keys()
+        former = (job.places.former_nodes | before) - nodes.keys()
         effects = [effect for node in sorted(former) for effect in cluster.stop_leftovers(job, node)]
-        job.former_nodes = former
+        job.places.former_nodes = former
         job.slots = slots
-        job.gpus = {node: gpus for node, gpus in job.gpus.items() if node in nodes}
+        job.places.gpus = {node: gpus for node, gpus in job.places.gpus.items() if node in nodes}
         self._take_nodes(job, nodes)
-        job.placement, job.most_ranks = 0, len(slots)
+        job.places.placement, job.places.most_ranks = 0, len(slots)
         if not before:
-            job.placed_at = now + cluster.unix_offset
+            job.places.placed_at = now + cluster.unix_offset
         change_state(job, "placed", f"slots are free on {listed(nodes)}")
-        if job.store.port and job.store_node in nodes:
+        if job.tcp_store.address.port and job.tcp_store.node in nodes:
             return [*effects, *self._start_generation(now, job)]
-        job.store, job.store_node = StoreAddress(), ""
-        job.sentence = IMPORTS if "torch" in job.spec.preload else PREPARES
-        job.request = cluster.next_request()
+        job.tcp_store.address, job.tcp_store.node = StoreAddress(), ""
+        job.texts.sentence = IMPORTS if "torch" in job.spec.preload else PREPARES
+        job.ranks.request = cluster.next_request()
         prepare = [effect for node in nodes for effect in self.prepare(job, node)]
         return [*effects, persist(job), *prepare, *cluster.notify_followers(job)]
 
     def _take_nodes(self, job: Job, nodes: Collection[str]) -> None:
         """Assigns the job GPUs on nodes where it just got slots, and takes over its warm fork servers there."""
         assign(self._cluster, job, nodes)
-        if job.warm.keys() & nodes:
-            job.warm = {node: state for node, state in job.warm.items() if node not in nodes}
-            job.warm_review_at = -1.0
+        if job.spares.warm.keys() & nodes:
+            job.spares.warm = {node: state for node, state in job.spares.warm.items() if node not in nodes}
+            job.spares.review_at = -1.0
 
     def prepare(self, job: Job, node: str) -> list[Effect]:
         """Tells a node to start the job's fork server. The first node of the job also starts the TCPStore."""
-        return self._cluster.to_node(node, PrepareJob(job.request, job.spec, store=node == job.slots[0].node))
+        return self._cluster.to_node(node, PrepareJob(job.ranks.request, job.spec, store=node == job.slots[0].node))
 
     def store_ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
         """Starts the workers once the job's TCPStore is listening."""
         if job.state != "STARTING":
             return []
-        job.next_store_node = ""
-        if report.store == job.store:
+        job.tcp_store.next_node = ""
+        if report.store == job.tcp_store.address:
             # The node was asked again because it introduced itself again.
             return []
         # An earlier store ended with its host. Ranks that used it start again.
-        take_store(job, report, job.store_node or job.slots[0].node)
-        job.store_lost_message = None
+        take_store(job, report, job.tcp_store.node or job.slots[0].node)
+        job.tcp_store.lost_message = None
         return self._start_generation(now, job)
 
     def _start_generation(self, now: float, job: Job) -> list[Effect]:
@@ -239,17 +236,24 @@ class Lifecycle:
             # The first quorum of the previous generation may have been answered and its event lost with the host.
             job.iteration = max(job.iteration, 0)
         job.generation += 1
-        for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
+        for members in (
+            job.processes,
+            job.ranks.finished,
+            job.ranks.discarded,
+            job.ranks.failed,
+            job.steps.pings,
+            job.steps.by_member,
+        ):
             members.clear()
-        job.outage_errors.clear()
+        job.outages.errors.clear()
         job.protection.interrupted()
-        job.was_wrapped = job.was_wrapped or job.wrapped
-        job.completed = job.wrapped = job.hangs = False
-        job.generation_started_at = now
-        job.progress.began(now, run_of(job, 0))
-        job.started_placement = 0
-        job.waiting_since = -1.0
-        job.sentence = STARTS
+        job.script.was_wrapped = job.script.was_wrapped or job.script.wrapped
+        job.ranks.completed = job.script.wrapped = job.restart.hangs = False
+        job.restart.generation_started_at = now
+        job.restart.progress.began(now, run_of(job, 0))
+        job.places.started_placement = 0
+        job.quorum.waiting_since = -1.0
+        job.texts.sentence = STARTS
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
     def run_if_all_started(self, job: Job) -> list[Effect]:
@@ -258,18 +262,18 @@ class Lifecycle:
         That happens when the last worker starts, or when its node is lost. For a running job, records that the moved
         ranks have started.
         """
-        if job.state == "RUNNING" and job.started_placement < job.placement and _moved_ranks_run(job):
-            job.started_placement = job.placement
+        if job.state == "RUNNING" and job.places.started_placement < job.places.placement and _moved_ranks_run(job):
+            job.places.started_placement = job.places.placement
             return [persist(job)]
         # Until the store is ready, the processes are those of the previous start.
-        is_starting = job.state == "STARTING" and job.store.port and job.slots
+        is_starting = job.state == "STARTING" and job.tcp_store.address.port and job.slots
         if not is_starting or len(job.processes) < len(job.slots):
             return []
         if any(slot.member not in job.processes for slot in job.slots):
             return []
-        job.started_placement = job.placement
+        job.places.started_placement = job.places.placement
         change_state(job, "all-started", f"all {len(job.slots)} workers run" if job.slots[1:] else "its worker runs")
-        job.sentence = RUNS if len(job.slots) >= job.most_ranks else job.sentence
+        job.texts.sentence = RUNS if len(job.slots) >= job.places.most_ranks else job.texts.sentence
         return [persist(job)]
 
     def use_free_slots(self, now: float) -> list[Effect]:
@@ -313,18 +317,18 @@ class Lifecycle:
         The lighthouse is also told when no node has room, so that it stops waiting for these ranks.
         """
         cluster = self._cluster
-        job.placement += 1
-        found = fill(job.spec, job.slots, warm_first(job, cluster.free(now, job)), job.placement, cluster.links)
+        job.places.placement += 1
+        found = fill(job.spec, job.slots, warm_first(job, cluster.free(now, job)), job.places.placement, cluster.links)
         new_nodes = {slot.node for slot in found} - slots_by_node(job).keys()
         job.slots = sorted([*job.slots, *found], key=lambda slot: slot.rank)
         self._take_nodes(job, new_nodes)
-        job.former_nodes -= {slot.node for slot in found}
-        job.most_ranks = max(job.most_ranks, len(job.slots))
+        job.places.former_nodes -= {slot.node for slot in found}
+        job.places.most_ranks = max(job.places.most_ranks, len(job.slots))
         ranks, start = ("rank", "starts") if len(found) == 1 else ("ranks", "start")
         where = f"{ranks} {listed(slot.rank for slot in found)} {start} on {listed({s.node: 0 for s in found})}"
         if not found:
-            where = _only_on(job) if job.only_on else "no other node has room for its ranks"
-        job.sentence = f"{why}; {where}" if why else where
+            where = _only_on(job) if job.places.only_on else "no other node has room for its ranks"
+        job.texts.sentence = f"{why}; {where}" if why else where
         return [persist(job), *cluster.announce(now, job), *cluster.notify_followers(job)]
 
     # --- stop ------------------------------------------------------------------------------------------------
@@ -333,18 +337,18 @@ class Lifecycle:
         self, now: float, job: Job, sentence: str, *, after_fault: bool = False, is_quiet: bool = False
     ) -> list[Effect]:
         """Stops all workers and starts them again. ``sentence`` says why, but with ``is_quiet`` not in the status."""
-        job.after_fault = after_fault
-        job.interruption = cause_of_restart(now, job, sentence, drains=self._cluster.drains(job))
+        job.restart.after_fault = after_fault
+        job.restart.interruption = cause_of_restart(now, job, sentence, drains=self._cluster.drains(job))
         if job.state == "RUNNING":
-            began = job.generation_started_at
-            worked = job.last_step_at > began or now - began >= SHORT_LIFE
-            job.failed_starts = 0 if worked else job.failed_starts + 1
-        job.sentence, job.restarted_because = STOPS if is_quiet else sentence, sentence
+            began = job.restart.generation_started_at
+            worked = job.steps.last_at > began or now - began >= SHORT_LIFE
+            job.restart.failed_starts = 0 if worked else job.restart.failed_starts + 1
+        job.texts.sentence, job.restart.reason = STOPS if is_quiet else sentence, sentence
         change_state(job, "restart", sentence)
-        if job.next_store_node:
+        if job.tcp_store.next_node:
             # It is not known where the store is, or whether there is one. The next start asks for one.
-            job.next_store_node, job.store, job.store_node = "", StoreAddress(), ""
-        return self._stop_workers(now, job, final=job.new_keepers)
+            job.tcp_store.next_node, job.tcp_store.address, job.tcp_store.node = "", StoreAddress(), ""
+        return self._stop_workers(now, job, final=job.software.new_keepers)
 
     def end(
         self, now: float, job: Job, outcome: State, result: str, *, code: str = OTHER_END, options: tuple[str, ...] = ()
@@ -354,11 +358,11 @@ class Lifecycle:
         ``result`` is a sentence for the user, ``code`` says the same to programs, and ``options`` are the words that
         the sentence suggests adding to the command.
         """
-        job.outcome, job.result, job.ended_at = outcome, with_findings(job, result), now
-        is_bucket = outcome == "FAILED" and code == OTHER_END and job.bucket_failed_in == job.generation >= 0
-        job.end_code = BUCKET_UNREACHABLE if is_bucket else code
-        job.end_options = options
-        job.sentence = STOPS
+        job.ending.outcome, job.ending.result, job.ending.at = outcome, with_findings(job, result), now
+        is_bucket = outcome == "FAILED" and code == OTHER_END and job.outages.bucket_failed_in == job.generation >= 0
+        job.ending.code = BUCKET_UNREACHABLE if is_bucket else code
+        job.ending.options = options
+        job.texts.sentence = STOPS
         change_state(job, "end", result)
         return self._stop_workers(now, job, final=True)
 
@@ -370,37 +374,39 @@ class Lifecycle:
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
             if job.state in ("STARTING", "RUNNING", "RESTARTING"):
-                job.outcome = "PENDING"
-                job.sentence = f"{SUSPENDED}: its workers save a checkpoint, and the next coordinator starts them again"
-                job.restarted_because = SUSPENDED
-                job.interruption = job.interruption or of_whole_job(now, job, SUSPENDED)
+                job.ending.outcome = "PENDING"
+                job.texts.sentence = (
+                    f"{SUSPENDED}: its workers save a checkpoint, and the next coordinator starts them again"
+                )
+                job.restart.reason = SUSPENDED
+                job.restart.interruption = job.restart.interruption or of_whole_job(now, job, SUSPENDED)
                 change_state(job, "suspend", SUSPENDED)
                 effects += self._stop_workers(now, job, final=True)
         return effects
 
     def _stop_workers(self, now: float, job: Job, *, final: bool) -> list[Effect]:
         cluster = self._cluster
-        job.request = cluster.next_request()
-        job.roster_request = 0
-        if job.end_code != RANKS_FINISHED:
+        job.ranks.request = cluster.next_request()
+        job.ranks.roster_request = 0
+        if job.ending.code != RANKS_FINISHED:
             job.incidents.reopen()
-        job.stop_deadline = now + (_grace(job) or TIME_TO_FINISH_FILES) + NODE_SILENT
+        job.ranks.stop_deadline = now + (_grace(job) or TIME_TO_FINISH_FILES) + NODE_SILENT
         nodes = {slot.node for slot in job.slots}
-        job.nodes_to_stop = {node for node in nodes if self._may_answer(now, node)}
+        job.ranks.nodes_to_stop = {node for node in nodes if self._may_answer(now, node)}
         effects: list[Effect] = []
         if final:
-            effects += [effect for node in list(job.warm) for effect in give_up(cluster, job, node)]
-            for node in sorted(job.former_nodes - nodes):
+            effects += [effect for node in list(job.spares.warm) for effect in give_up(cluster, job, node)]
+            for node in sorted(job.places.former_nodes - nodes):
                 if _may_write(job) and node in cluster.nodes and cluster.beats(now, node):
                     # The newest snapshot may be there, for instance if the job has waited for nodes.
-                    job.nodes_to_stop.add(node)
+                    job.ranks.nodes_to_stop.add(node)
                     effects += cluster.to_node(node, self.stop_order(job))
                 else:
                     effects += cluster.stop_leftovers(job, node)
             # Nodes that are away get the order when they are back.
-            job.former_nodes |= nodes - job.nodes_to_stop
+            job.places.former_nodes |= nodes - job.ranks.nodes_to_stop
         effects = [persist(job), *cluster.to_nodes(job, self.stop_order(job)), *effects]
-        if not job.nodes_to_stop:
+        if not job.ranks.nodes_to_stop:
             effects += self._all_stopped(now, job)
         return [*effects, *cluster.notify_followers(job)]
 
@@ -415,16 +421,16 @@ class Lifecycle:
         Repeated calls give the same order.
         """
         ends = job.state == "STOPPING"
-        abort = job.result if ends and job.outcome == "ABORTED" else ""
+        abort = job.ending.result if ends and job.ending.outcome == "ABORTED" else ""
         return StopWorkers(
-            request=job.request,
+            request=job.ranks.request,
             job=job.spec.name,
             generation=max(job.generation, 0),
             grace=_grace(job),
-            final=ends or job.new_keepers,
+            final=ends or job.software.new_keepers,
             abort=abort,
-            hangs=job.hangs,
-            succeeded=job.outcome == "SUCCEEDED",
+            hangs=job.restart.hangs,
+            succeeded=job.ending.outcome == "SUCCEEDED",
         )
 
     def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
@@ -433,92 +439,99 @@ class Lifecycle:
         if job is None:
             return []
         here = set(self._cluster.nodes_at(route))
-        if job.state in ENDED and here & job.former_nodes:
-            job.former_nodes -= here
+        if job.state in ENDED and here & job.places.former_nodes:
+            job.places.former_nodes -= here
             return [persist(job)]
-        if report.request != job.request or job.state not in ("STOPPING", "RESTARTING"):
+        if report.request != job.ranks.request or job.state not in ("STOPPING", "RESTARTING"):
             return []
-        job.nodes_to_stop -= here
-        return [] if job.nodes_to_stop else self._all_stopped(now, job)
+        job.ranks.nodes_to_stop -= here
+        return [] if job.ranks.nodes_to_stop else self._all_stopped(now, job)
 
     def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
         """Stops waiting for nodes that are ``gone`` or lost, and for all nodes once the deadline is over."""
-        late = {node for node in job.nodes_to_stop if node in gone or not self._may_answer(now, node)}
-        deadline = job.stop_deadline + (longest_stop(job.spec.env) if _may_write(job) else 0.0)
-        if job.nodes_to_stop and now >= deadline:
+        late = {node for node in job.ranks.nodes_to_stop if node in gone or not self._may_answer(now, node)}
+        deadline = job.ranks.stop_deadline + (longest_stop(job.spec.env) if _may_write(job) else 0.0)
+        if job.ranks.nodes_to_stop and now >= deadline:
             # The workers of a node that drains keep the time to save that their agent gave them.
             grace = max(LONGEST_GRACE, longest_stop(job.spec.env, periods=1))
             nodes, may_save = self._cluster.nodes, now < deadline + grace
-            late |= {name for name in job.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)}
+            late |= {
+                name for name in job.ranks.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)
+            }
         if not late:
             return []
-        job.former_nodes |= late
-        job.nodes_to_stop -= late
-        return [] if job.nodes_to_stop else self._all_stopped(now, job)
+        job.places.former_nodes |= late
+        job.ranks.nodes_to_stop -= late
+        return [] if job.ranks.nodes_to_stop else self._all_stopped(now, job)
 
     def _all_stopped(self, now: float, job: Job) -> list[Effect]:
-        if job.new_keepers:
-            job.new_keepers, job.code, job.store, job.store_node = False, [], StoreAddress(), ""
+        if job.software.new_keepers:
+            job.software.new_keepers, job.software.digests, job.tcp_store.address, job.tcp_store.node = (
+                False,
+                [],
+                StoreAddress(),
+                "",
+            )
         if job.state == "STOPPING":
-            return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
-        if job.outage is not None and job.outage.generation == job.generation and job.restart_at:
+            return self._suspended(now, job) if job.ending.outcome == "PENDING" else self._ended(now, job)
+        if job.outages.latest is not None and job.outages.latest.generation == job.generation and job.restart.at:
             return []  # a node has repeated its answer during the pause
         if _is_ended_by_outage(now, job):
             return self._wait_for_outage(now, job)
         is_closed_now = self._close_incident(now, job)
         # The fault of an incident that was opened again is counted already.
-        if is_closed_now and all(fault.incident != job.incidents.count for fault in job.progress.faults):
+        if is_closed_now and all(fault.incident != job.incidents.count for fault in job.restart.progress.faults):
             count_fault(now, job)
             if hangs_with_its_job(cause := job.incidents.incidents[-1].failures[0]):
                 # Only now it is known which rank the others had waited for.
                 self._history.faulted(now, cause.node, job.spec.name, cause)
-        result, job.provisional_result = job.provisional_result, ""
-        if job.progress.verdict(now, job.generation) == "end":
+        result, job.ending.provisional_result = job.ending.provisional_result, ""
+        if job.restart.progress.verdict(now, job.generation) == "end":
             # The restart was counted when it was ordered, but does not happen.
-            job.process_restarts = max(0, job.process_restarts - (job.after_fault and not result))
+            job.process_restarts = max(0, job.process_restarts - (job.restart.after_fault and not result))
             return self.end(now, job, "FAILED", no_further(job))
         if result:
-            if not job.budget.spend(now):
+            if not job.restart.budget.spend(now):
                 return self.end(now, job, "FAILED", result)
             job.process_restarts += 1
-        if job.sentence == STOPS:
-            job.sentence = job.restarted_because
-        if job.tracked and job.progress.got_further_in(job.generation):
+        if job.texts.sentence == STOPS:
+            job.texts.sentence = job.restart.reason
+        if job.script.tracked and job.restart.progress.got_further_in(job.generation):
             # The steps of a short run are known only now that all ranks have told how far they got.
-            job.failed_starts = 0
-        if seconds := pause(job.failed_starts):
-            job.restart_at = now + seconds
-            job.sentence += f" in {seconds:.1f} s"
+            job.restart.failed_starts = 0
+        if seconds := pause(job.restart.failed_starts):
+            job.restart.at = now + seconds
+            job.texts.sentence += f" in {seconds:.1f} s"
             return self._cluster.notify_followers(job)
         return self.start(now, job)
 
     def _wait_for_outage(self, now: float, job: Job) -> list[Effect]:
         """Starts the next try of a job that an outage has ended, at once or after a pause, or gives the job up."""
         self._close_incident(now, job)
-        job.progress.excuse(now, run_of(job, 0))
-        is_charged = any(at > job.generation_started_at for at in job.budget.spent[-1:])
+        job.restart.progress.excuse(now, run_of(job, 0))
+        is_charged = any(at > job.restart.generation_started_at for at in job.restart.budget.spent[-1:])
         if is_charged:
             # The exit of a peer has come before the report of the outage.
-            job.budget.refund(1)
-        if job.provisional_result:
+            job.restart.budget.refund(1)
+        if job.ending.provisional_result:
             job.process_restarts += 1
-        job.provisional_result, job.failed_starts = "", 0
-        member, error = max(job.outage_errors.items(), key=lambda report: bool(report[1]))
+        job.ending.provisional_result, job.restart.failed_starts = "", 0
+        member, error = max(job.outages.errors.items(), key=lambda report: bool(report[1]))
         who = "a process" if COMMAND in job.spec.env else f"rank {member.rpartition('/')[2]}"
         cause = f"{who} raised {without_full_stop(shortened(error, outages.LONGEST_ERROR))}" if error else ""
-        outage = job.outage = outages.after_failure(
+        outage = job.outages.latest = outages.after_failure(
             open_outage(job, now), now, job.generation, outage_timeout_of(job), cause
         )
         seconds = outages.pause_before_try(outage, now)
         if seconds is None:
             job.process_restarts = max(0, job.process_restarts - 1)
             exits = job.incidents.exits(job.generation)
-            job.log_tail = next((one.log_tail for one in exits if one.member == member), job.log_tail)
+            job.ending.log_tail = next((one.log_tail for one in exits if one.member == member), job.ending.log_tail)
             return self.end(now, job, "FAILED", outages.given_up(outage, now))
-        job.sentence = job.restarted_because = outages.waiting(outage, now, seconds, self._cluster.unix_offset)
+        job.texts.sentence = job.restart.reason = outages.waiting(outage, now, seconds, self._cluster.unix_offset)
         if not seconds:
             return self.start(now, job)
-        job.restart_at = now + seconds
+        job.restart.at = now + seconds
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _close_incident(self, now: float, job: Job) -> bool:
@@ -526,8 +539,8 @@ class Lifecycle:
 
         Returns False if the incident was already closed.
         """
-        cause = root_cause(now, job, job.interruption) if job.interruption is not None else None
-        job.interruption, incidents = None, job.incidents
+        cause = root_cause(now, job, job.restart.interruption) if job.restart.interruption is not None else None
+        job.restart.interruption, incidents = None, job.incidents
         if cause is not None:
             incidents.reopen()
         is_missing = not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation)
@@ -538,20 +551,20 @@ class Lifecycle:
                 self._history.faulted(now, cause.node, job.spec.name, cause)
         elif is_missing:
             # The failure of a rank may be part of an earlier incident, which a quorum has answered.
-            why = job.restarted_because if cause is not None else ""
+            why = job.restart.reason if cause is not None else ""
             self._add_failure(now, job, of_whole_job(now, job, why or FORGOTTEN))
         if incidents.is_open and any(one.cause.kind in ("node", "joined") for one in incidents.incidents[-1].failures):
             job.protection.forget_snapshots()
-        return incidents.restarted(job.generation, job.last_step, job.last_step_date)
+        return incidents.restarted(job.generation, job.steps.last, job.steps.last_date)
 
     def _add_failure(self, now: float, job: Job, failure: Failure) -> bool:
         return self._cluster.add_failure(now, job, as_event(job, failure), alone=False)
 
     def start_after_pause(self, now: float, job: Job) -> list[Effect]:
         """Starts a job whose pause between restarts is over."""
-        if job.state != "RESTARTING" or job.nodes_to_stop or not 0.0 < job.restart_at <= now:
+        if job.state != "RESTARTING" or job.ranks.nodes_to_stop or not 0.0 < job.restart.at <= now:
             return []
-        job.restart_at = 0.0
+        job.restart.at = 0.0
         return self.start(now, job)
 
     def _ended(self, now: float, job: Job) -> list[Effect]:
@@ -561,36 +574,41 @@ class Lifecycle:
             "ABORTED": "aborted",
             "CANCELLED": "cancelled",
         }
-        change_state(job, endings[job.outcome], job.result)
-        self._cluster.counts.endings[job.outcome] += 1
-        if job.outcome == "FAILED" and job.failed and job.end_code != RANKS_FINISHED and not job.incidents.undecided:
+        change_state(job, endings[job.ending.outcome], job.ending.result)
+        self._cluster.counts.endings[job.ending.outcome] += 1
+        if (
+            job.ending.outcome == "FAILED"
+            and job.ranks.failed
+            and job.ending.code != RANKS_FINISHED
+            and not job.incidents.undecided
+        ):
             # The agent's report has ended the job before the lighthouse has published the failure.
-            self._add_failure(now, job, root_cause(now, job, cause_of_restart(now, job, job.result)))
+            self._add_failure(now, job, root_cause(now, job, cause_of_restart(now, job, job.ending.result)))
         self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
-        job.copying_since = now if job.books else -1.0
-        job.sentence = job.result
-        if is_awaited(job.spec, job.drill):
-            add_note(job.notes, ENDED_FIRST)
+        job.data.copying_since = now if job.data.books else -1.0
+        job.texts.sentence = job.ending.result
+        if is_awaited(job.spec, job.restart.drill):
+            add_note(job.texts.notes, ENDED_FIRST)
         # Its leases have ended, even if no worker said so.
-        job.datasets = [replace(dataset, leased=0) for dataset in dataset_status(job)]
-        saved, ended = persist(job), ToLighthouse(JobEnded(job.spec.name, job.submission))
+        job.data.datasets = [replace(dataset, leased=0) for dataset in dataset_status(job)]
+        saved, ended = persist(job), ToLighthouse(JobEnded(job.spec.name, job.origin.submission))
         job.spec = without_environment(job.spec)
         return [saved, ended, *self._cluster.notify_followers(job), *self.use_free_slots(now)]
 
     def _suspended(self, now: float, job: Job) -> list[Effect]:
-        if job.slots and all(slot.member in job.finished for slot in job.slots):
+        if job.slots and all(slot.member in job.ranks.finished for slot in job.slots):
             good = job.shards is None or job.shards.complete
-            job.outcome, job.result, job.ended_at = "SUCCEEDED" if good else "FAILED", success(job), now
-            job.end_code = RANKS_FINISHED
+            job.ending.outcome, job.ending.result, job.ending.at = "SUCCEEDED" if good else "FAILED", success(job), now
+            job.ending.code = RANKS_FINISHED
             return self._ended(now, job)
-        job.outcome = "FAILED"
+        job.ending.outcome = "FAILED"
         self._close_incident(now, job)
-        job.former_nodes |= {slot.node for slot in job.slots}
-        job.slots, job.store, job.store_node = [], StoreAddress(), ""
+        job.places.former_nodes |= {slot.node for slot in job.slots}
+        job.slots, job.tcp_store.address, job.tcp_store.node = [], StoreAddress(), ""
         job.processes.clear()
-        job.sentence = SUSPENDED if self._cluster.suspended else UNHEARD
-        job.queued_since = now
-        change_state(job, "suspended", job.sentence)
+        job.texts.sentence = SUSPENDED if self._cluster.suspended else UNHEARD
+        job.places.queued_since = now
+        change_state(job, "suspended", job.texts.sentence)
         return [persist(job), *self._cluster.notify_followers(job), *self.use_free_slots(now)]
 
 
@@ -600,35 +618,39 @@ def _is_ended_by_outage(now: float, job: Job) -> bool:
     A try that has outlasted its outage closes that outage, and counts like any other failure. So a job that gets no
     further still uses up its restarts.
     """
-    if not job.after_fault or not suspects_outage(job):
+    if not job.restart.after_fault or not suspects_outage(job):
         return False
     outage = open_outage(job, now)
-    if outage is None and not any(job.outage_errors.values()):
+    if outage is None and not any(job.outages.errors.values()):
         return False
-    if outage is not None and outages.outlasts(outage, now - job.generation_started_at):
-        job.outage = None
+    if outage is not None and outages.outlasts(outage, now - job.restart.generation_started_at):
+        job.outages.latest = None
         return False
-    return not outages.has_other_cause(job.incidents.exits(job.generation), job.outage_errors)
+    return not outages.has_other_cause(job.incidents.exits(job.generation), job.outages.errors)
 
 
 def _moved_ranks_run(job: Job) -> bool:
     """Whether each slot of the latest placements has had a process on its node."""
-    moved = ((slot, job.processes.get(slot.member)) for slot in job.slots if slot.placed > job.started_placement)
+    moved = ((slot, job.processes.get(slot.member)) for slot in job.slots if slot.placed > job.places.started_placement)
     return all(process is not None and process.node in ("", slot.node) for slot, process in moved)
 
 
 def _may_write(job: Job) -> bool:
     """Whether the current stop may have to write the job's newest snapshot from the memory of its hosts."""
-    is_final = job.state == "STOPPING" or job.new_keepers
-    return is_final and job.outcome != "SUCCEEDED" and bool(job.tracked or job.trainings or job.disks)
+    is_final = job.state == "STOPPING" or job.software.new_keepers
+    return (
+        is_final
+        and job.ending.outcome != "SUCCEEDED"
+        and bool(job.script.tracked or job.saves.trainings or job.saves.disks)
+    )
 
 
 def _grace(job: Job) -> float:
     """Seconds between SIGTERM and SIGKILL. A worker that is suspended or upgraded needs time to save a checkpoint."""
-    if job.state == "RESTARTING" and job.after_fault and job.tracked and not job.new_keepers:
+    if job.state == "RESTARTING" and job.restart.after_fault and job.script.tracked and not job.software.new_keepers:
         # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
         return 0.0
-    saves = job.outcome == "PENDING" if job.state == "STOPPING" else job.new_keepers
+    saves = job.ending.outcome == "PENDING" if job.state == "STOPPING" else job.software.new_keepers
     return SAVE_TIMEOUT.read_or_default(job.spec.env) if saves else STOP_GRACE
 
 
@@ -649,26 +671,30 @@ class CopyResults:
         if job is None:
             return []
         if result.superseded and job.state not in (*ENDED, "STOPPING"):
-            why = f"another run of this job has started, and continues from its records in {job.books}"
+            why = f"another run of this job has started, and continues from its records in {job.data.books}"
             return self._lifecycle.end(now, job, "FAILED", why)
-        before, job.copy_error = job.copy_error, result.trouble
+        before, job.data.copy_error = job.data.copy_error, result.trouble
         if result.ended or result.superseded:
-            job.copying_since = -1.0
+            job.data.copying_since = -1.0
         elif bool(before) == bool(result.trouble):
             return []
         elif result.trouble:
-            job.notice = f"its records can't be copied to {job.books}, which is tried again: {result.trouble}"
+            job.texts.notice = (
+                f"its records can't be copied to {job.data.books}, which is tried again: {result.trouble}"
+            )
         else:
-            job.notice = f"its records are copied to {job.books} again"
+            job.texts.notice = f"its records are copied to {job.data.books} again"
         return self._cluster.notify_followers(job)
 
     def tick(self, now: float) -> list[Effect]:
         """Stops waiting for the final copy of an ended job after ``LAST_COPY_TIMEOUT`` seconds."""
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
-            if job.copying_since >= 0 and now - job.copying_since > LAST_COPY_TIMEOUT:
-                job.copying_since = -1.0
-                why = job.copy_error or "the storage does not answer"
-                job.result = job.sentence = f"{job.result}; its last records were not copied to {job.books}: {why}"
+            if job.data.copying_since >= 0 and now - job.data.copying_since > LAST_COPY_TIMEOUT:
+                job.data.copying_since = -1.0
+                why = job.data.copy_error or "the storage does not answer"
+                job.ending.result = job.texts.sentence = (
+                    f"{job.ending.result}; its last records were not copied to {job.data.books}: {why}"
+                )
                 effects += [persist(job), *self._cluster.notify_followers(job)]
         return effects

@@ -54,13 +54,13 @@ from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.fault_causes import cause_of, count_fault, kind_of
-from seamarkd.coordinator.model.interruptions import as_event, causes_in_process
-from seamarkd.coordinator.model.job import Job, is_in_drill, run_of, slots_by_node
-from seamarkd.coordinator.model.links import explained
-from seamarkd.coordinator.model.node_states import begins_fault
-from seamarkd.coordinator.model.outcomes import decisions
-from seamarkd.coordinator.model.restart_limits import Fault
+from seamarkd.coordinator.model.failures.fault_causes import cause_of, count_fault, kind_of
+from seamarkd.coordinator.model.failures.interruptions import as_event, causes_in_process, is_in_drill
+from seamarkd.coordinator.model.failures.outcomes import decisions
+from seamarkd.coordinator.model.failures.restart_limits import Fault
+from seamarkd.coordinator.model.jobs.job import Job, run_of, slots_by_node
+from seamarkd.coordinator.model.nodes.links import explained
+from seamarkd.coordinator.model.nodes.node_states import begins_fault
 
 SAME_FAULTS_SHOWN = 3
 """Number of identical consecutive faults after which the user is warned."""
@@ -129,7 +129,7 @@ class LighthouseEvents:
         self._unseen_losses.lighthouse_started(now)
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
-            if job.state in ("STARTING", "RUNNING") and job.store.port:
+            if job.state in ("STARTING", "RUNNING") and job.tcp_store.address.port:
                 effects += [*self._cluster.announce(now, job), self._ask(job.spec.name)]
         return effects
 
@@ -140,10 +140,10 @@ class LighthouseEvents:
         """Sends a roster to the nodes after the lighthouse has acknowledged it."""
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
-            if job.store_lost_message is not None and job.store_lost_message.request == answer.request:
-                job.store_lost_message = None
-            if job.roster_request == answer.request and job.state in ("STARTING", "RUNNING"):
-                job.roster_request = 0
+            if job.tcp_store.lost_message is not None and job.tcp_store.lost_message.request == answer.request:
+                job.tcp_store.lost_message = None
+            if job.ranks.roster_request == answer.request and job.state in ("STARTING", "RUNNING"):
+                job.ranks.roster_request = 0
                 effects += self._cluster.update_nodes(now, job)
         return effects
 
@@ -170,7 +170,7 @@ class LighthouseEvents:
         if job.state in ENDED or _is_unannounced(job):
             return []
         effects: list[Effect] = []
-        job.completed = job.completed or snapshot.completed
+        job.ranks.completed = job.ranks.completed or snapshot.completed
         events: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
         for event in sorted(events, key=lambda event: event.sequence):
             iteration = event.failure.iteration if isinstance(event, FailureEvent) else event.iteration - 1
@@ -184,9 +184,9 @@ class LighthouseEvents:
 
         Events of replica groups are ignored, because no roster lists them.
         """
-        if (event.epoch, event.sequence) <= job.last_event or _is_unannounced(job):
+        if (event.epoch, event.sequence) <= job.quorum.last_event or _is_unannounced(job):
             return []
-        job.last_event = (event.epoch, event.sequence)
+        job.quorum.last_event = (event.epoch, event.sequence)
         match event:
             case FailureEvent(group=group) if group == RANKS:
                 if is_only_silent(event.failure):
@@ -199,19 +199,19 @@ class LighthouseEvents:
             case QuorumEvent():
                 return self._quorum(now, job, event)
             case CompletedEvent():
-                job.completed = True
-                job.sentence = COMPLETED
+                job.ranks.completed = True
+                job.texts.sentence = COMPLETED
         return []
 
     def _failure(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
         failure = event.failure
         if failure.kind == "faulted" and failure.cause.kind == "hang" and failure.iteration < 0:
             return self._loop_hangs(now, job, event)
-        if failure.iteration >= 0 or job.iteration < 0 or not job.wrapped:
+        if failure.iteration >= 0 or job.iteration < 0 or not job.script.wrapped:
             # Otherwise the rank was lost before it joined the session, and the session goes on.
-            is_new = self._cluster.add_failure(now, job, event, alone=job.spec.independent and not job.wrapped)
+            is_new = self._cluster.add_failure(now, job, event, alone=job.spec.independent and not job.script.wrapped)
             # The agent's report of the same death may have come first, and has begun the restart.
-            is_late_cause = job.state == "RESTARTING" and job.after_fault and failure.member in job.failed
+            is_late_cause = job.state == "RESTARTING" and job.restart.after_fault and failure.member in job.ranks.failed
             counts = is_new and (job.state in ("STARTING", "RUNNING") or is_late_cause)
             counts = counts and not hangs_with_its_job(failure)
             if counts and begins_fault(job.incidents.incidents[-1], failure):
@@ -227,36 +227,40 @@ class LighthouseEvents:
                 self._history.lost(now, failure.node, job.spec.name)
             cut_off = first_line(failure.cause.text) if failure.detector == CUT_OFF else ""
             effects = self._failures.node_lost(now, job, failure.node, cut_off=cut_off)
-            if failure.node == job.store_node and job.next_store_node in ("", failure.node) and job.state == "RUNNING":
+            if (
+                failure.node == job.tcp_store.node
+                and job.tcp_store.next_node in ("", failure.node)
+                and job.state == "RUNNING"
+            ):
                 effects += self._stores.move(now, job)
             return effects
         if failure.cause.kind == "store" and job.incidents.count:
             # Counted at once, because no quorum follows if the next store can't start either.
-            job.progress.failed(Fault(run_of(job, failure.iteration), now, "outage", job.incidents.count))
+            job.restart.progress.failed(Fault(run_of(job, failure.iteration), now, "outage", job.incidents.count))
             if ending := self._failures.if_no_further(now, job):
                 return [*released, *ending]
         if failure.cause.kind == "exception" and not failure.cause.communication:
             # In one generation of wrapped processes, only the latest exception can be why the job gives up.
-            job.bucket_failed_in = job.generation if code_of(failure.cause) == cause_codes.NO_BUCKET else -1
+            job.outages.bucket_failed_in = job.generation if code_of(failure.cause) == cause_codes.NO_BUCKET else -1
         if code_of(failure.cause) == cause_codes.NO_STORE and job.state == "RUNNING":
-            if job.store_missing_since < 0:
-                job.store_missing_since = now
-            if now - job.store_missing_since >= STORE_PATIENCE:
+            if job.tcp_store.missing_since < 0:
+                job.tcp_store.missing_since = now
+            if now - job.tcp_store.missing_since >= STORE_PATIENCE:
                 why = f"rank {failure.rank}: {without_full_stop(first_line(failure.cause.text))}"
                 return [*released, *self._restart_without_store(now, job, why)]
             released += self._stores.check(now, job)
         if released:
-            job.bad_batch_in = failure.iteration
+            job.restart.bad_batch_in = failure.iteration
         if job.state in ("STARTING", "RUNNING") and not is_in_drill(job):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
-            job.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
+            job.texts.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
             if is_bad_step(failure.cause):
-                job.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
+                job.texts.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
             elif failure.cause.kind == "joined":
-                job.sentence = f"restarts in process: {first_line(failure.cause.text)}"
+                job.texts.sentence = f"restarts in process: {first_line(failure.cause.text)}"
             elif hangs_with_its_job(failure):
                 # Which rank the others wait for is not known yet.
-                job.sentence = f"restarts: {first_line(failure.cause.text)}"
+                job.texts.sentence = f"restarts: {first_line(failure.cause.text)}"
         return released
 
     def _loop_hangs(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
@@ -275,7 +279,7 @@ class LighthouseEvents:
     def _quorum(self, now: float, job: Job, event: QuorumEvent) -> list[Effect]:
         if event.generation != job.generation or event.iteration <= _last_answered(job):
             return []
-        if job.state in ("RESTARTING", "STOPPING") and job.end_code != RANKS_FINISHED:
+        if job.state in ("RESTARTING", "STOPPING") and job.ending.code != RANKS_FINISHED:
             # The ranks have come together while they are being stopped. That ends no incident.
             job.iteration = event.iteration
             job.restarts = max(job.restarts, event.restarts)
@@ -294,17 +298,17 @@ class LighthouseEvents:
                     self._cluster.decide(job, [(one, outcome) for one in job.incidents.undecided[-1:]])
                     break
         job.iteration = event.iteration
-        job.iteration_started_at = now
+        job.restart.iteration_started_at = now
         job.protection.interrupted()
-        job.progress.began(now, run_of(job, event.iteration))
+        job.restart.progress.began(now, run_of(job, event.iteration))
         _restore_members(job, event)
-        job.completed = False
+        job.ranks.completed = False
         if ending := self._failures.if_no_further(now, job):
             return ending
         # The lighthouse's count begins again if it is lost together with all ranks.
         job.restarts = max(event.restarts, job.restarts + (has_incident and event.iteration > 0))
         self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
-        job.sentence = RUNS
+        job.texts.sentence = RUNS
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _fault_is_over(self, now: float, job: Job) -> None:
@@ -316,15 +320,15 @@ class LighthouseEvents:
         if hangs_with_its_job(incident.failures[0]):
             self._history.faulted(now, incident.failures[0].node, job.spec.name, incident.failures[0])
         count_fault(now, job)
-        is_given_up = job.progress.verdict(math.inf, job.generation) != "go-on"
+        is_given_up = job.restart.progress.verdict(math.inf, job.generation) != "go-on"
         if (
             kind_of(incident, shows_progress=False) in ("own", "outage")
             and job.incidents.same_faults >= SAME_FAULTS_SHOWN
             and not is_given_up
             # The restart on the new Seamark is the cure, and an older command would show this in place of that news.
-            and not job.new_keepers
+            and not job.software.new_keepers
         ):
-            job.notice = (
+            job.texts.notice = (
                 f"the same fault keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
                 f"end the job with {seamark_command('cancel', job.spec.name)}, or use RetryController(max_iterations=N)"
             )
@@ -335,31 +339,35 @@ class LighthouseEvents:
         for name, job in self._cluster.jobs.items():
             reason = beat.waiting.get(name, "") if job.state == "RUNNING" else ""
             if not reason:
-                job.waiting_since = -1.0
-                if job.waiting_reason and job.sentence == job.waiting_reason and job.state == "RUNNING":
+                job.quorum.waiting_since = -1.0
+                if (
+                    job.texts.waiting_reason
+                    and job.texts.sentence == job.texts.waiting_reason
+                    and job.state == "RUNNING"
+                ):
                     # A restarted lighthouse has heard from all ranks, and they go on without a new quorum.
-                    job.sentence = RUNS if len(job.processes) == len(job.slots) else UNHEARD
+                    job.texts.sentence = RUNS if len(job.processes) == len(job.slots) else UNHEARD
                     effects += self._cluster.notify_followers(job)
-                job.waiting_reason = ""
+                job.texts.waiting_reason = ""
                 continue
             if len(job.slots) < job.spec.min_ranks:
-                apart = explained(slots_by_node(job).keys() | job.former_nodes, self._cluster.links)
+                apart = explained(slots_by_node(job).keys() | job.places.former_nodes, self._cluster.links)
                 reason += f"; {apart}" if apart else ""
-            if job.waiting_since < 0:
-                job.waiting_since = now
-            waits = now - job.waiting_since
+            if job.quorum.waiting_since < 0:
+                job.quorum.waiting_since = now
+            waits = now - job.quorum.waiting_since
             alive = any(self._cluster.beats(now, slot.node) for slot in job.slots)
-            if job.next_store_node and waits >= STORE_PATIENCE and alive:
-                effects += self._restart_without_store(now, job, job.sentence)
-            elif job.sentence != reason and waits >= WAITING_SHOWN:
-                job.sentence = job.waiting_reason = reason
+            if job.tcp_store.next_node and waits >= STORE_PATIENCE and alive:
+                effects += self._restart_without_store(now, job, job.texts.sentence)
+            elif job.texts.sentence != reason and waits >= WAITING_SHOWN:
+                job.texts.sentence = job.texts.waiting_reason = reason
                 effects += self._cluster.notify_followers(job)
         return effects
 
     def _restart_without_store(self, now: float, job: Job, why: str) -> list[Effect]:
         """Restarts all workers with a new TCPStore. The restart is charged, because the cause may persist."""
-        job.next_store_node = job.store_node
-        job.store_missing_since = -1.0
+        job.tcp_store.next_node = job.tcp_store.node
+        job.tcp_store.missing_since = -1.0
         return self._failures.charged_restart(now, job, why)
 
 
@@ -379,7 +387,7 @@ def _is_unannounced(job: Job) -> bool:
 
 def _restore_members(job: Job, event: QuorumEvent) -> None:
     """Gives members of the quorum their slots back: their node was only disconnected, not lost."""
-    job.failed -= {member.member for member in event.members}
+    job.ranks.failed -= {member.member for member in event.members}
     placed = {slot.member for slot in job.slots}
     found = [member for member in event.members if member.member not in placed]
     if found:
@@ -389,4 +397,4 @@ def _restore_members(job: Job, event: QuorumEvent) -> None:
             for member in found
         ]
         job.slots = sorted([*job.slots, *back], key=lambda slot: slot.rank)
-        job.former_nodes -= {member.node for member in found}
+        job.places.former_nodes -= {member.node for member in found}

@@ -15,7 +15,7 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.node_history import SILENT, NodeHistory
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.jobs.job import Job
 
 BYTES_PER_SECOND = 16 << 20
 """The rate limit for forwarding logs, shared by all logs."""
@@ -135,7 +135,7 @@ class LogRequests:
         if node is None or not self._cluster.beats(now, name):
             record = self._history.records.get(name)
             return f"{record.state}: {record.reason}" if record and self._history.is_absent(name) else SILENT
-        if node.user != job.user:
+        if node.user != job.origin.user:
             return "it runs the jobs of another user"
         return "" if node.software else FIRST_RELEASE
 
@@ -154,5 +154,5 @@ def _nodes(job: Job) -> list[str]:
     failures = [
         failure for incident in job.incidents.incidents for failure in (*incident.failures, *incident.consequences)
     ]
-    left = {failure.node for failure in failures if failure.node} | job.former_nodes
+    left = {failure.node for failure in failures if failure.node} | job.places.former_nodes
     return list(dict.fromkeys([*(slot.node for slot in job.slots), *sorted(left)]))

@@ -16,8 +16,8 @@ from seamark._base.shortening import listed, shortened
 from seamark.protocol.messages import Failure, NodeEvent, NodeStatus
 from seamarkd.common.jobs import first_line
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
-from seamarkd.coordinator.model.links import unreachable
-from seamarkd.coordinator.model.node_states import (
+from seamarkd.coordinator.model.nodes.links import unreachable
+from seamarkd.coordinator.model.nodes.node_states import (
     ABSENT,
     DAY,
     DAYS_COUNTED,
@@ -28,8 +28,8 @@ from seamarkd.coordinator.model.node_states import (
     recent_faults,
     with_fault,
 )
-from seamarkd.coordinator.model.quarantine import KEPT_FOR, SIGNS_KEPT, Sign, Trial
-from seamarkd.coordinator.model.silent_hosts import is_awaited
+from seamarkd.coordinator.model.nodes.quarantine import KEPT_FOR, SIGNS_KEPT, Sign, Trial
+from seamarkd.coordinator.model.nodes.silent_hosts import is_awaited
 
 log = logging.getLogger(__name__)
 

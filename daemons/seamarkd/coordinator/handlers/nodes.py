@@ -28,9 +28,9 @@ from seamarkd.coordinator.handlers.spares import Spares
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster, Node
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job, slots_by_node
-from seamarkd.coordinator.model.name_claims import NameClaims, in_use
-from seamarkd.coordinator.model.silent_hosts import nodes_that_wait
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.nodes.name_claims import NameClaims, in_use
+from seamarkd.coordinator.model.nodes.silent_hosts import nodes_that_wait
 
 SILENT_KEPT = 3_600.0
 """Seconds without a heartbeat after which an idle node is forgotten. If it returns, it counts as a new node."""
@@ -121,13 +121,17 @@ class Nodes:
         if hello.draining:
             for job in (cluster.jobs[name] for name in cluster.jobs_on(hello.node)):
                 if job.state == "RUNNING":
-                    job.sentence = f"node {hello.node} drains: {hello.draining}"
+                    job.texts.sentence = f"node {hello.node} drains: {hello.draining}"
             return [*effects, *self._shards.drain(hello.node)]
         effects += self._use_free_slots(now)
         for job in cluster.jobs.values():
             # A newer job of this name may run there, of which this coordinator has not heard yet.
             is_clear = not may_tell and job.spec.name not in cluster.reserved
-            if is_clear and hello.node in job.former_nodes and (job.state in ENDED or not _is_on(job, hello.node)):
+            if (
+                is_clear
+                and hello.node in job.places.former_nodes
+                and (job.state in ENDED or not _is_on(job, hello.node))
+            ):
                 effects += cluster.stop_leftovers(job, hello.node)
         return effects
 
@@ -142,14 +146,14 @@ class Nodes:
     def _orders(self, now: float, job: Job, node: str) -> list[Effect]:
         """The orders for a node about one of its jobs. It may have received them before."""
         # The node may have lost the TCPStore since the coordinator last heard from it.
-        check = self._stores.check(now, job) if job.store_node == node else []
+        check = self._stores.check(now, job) if job.tcp_store.node == node else []
         if job.state == "PENDING":
             return []
         if job.state in ("STOPPING", "RESTARTING"):
             return self._cluster.to_node(node, self._lifecycle.stop_order(job))
-        if not job.store.port:
+        if not job.tcp_store.address.port:
             return self._lifecycle.prepare(job, node)
-        if job.roster_request:
+        if job.ranks.roster_request:
             # The roster follows when the lighthouse has acknowledged it, but only to nodes with slots. A node that
             # has just the TCPStore needs it too, to end its former ranks, so it has to introduce itself again.
             if node not in slots_by_node(job):
@@ -263,4 +267,4 @@ class Nodes:
 
 def _is_on(job: Job, node: str) -> bool:
     """Whether the job has a slot on this node, or its TCPStore."""
-    return node == job.store_node or node in slots_by_node(job)
+    return node == job.tcp_store.node or node in slots_by_node(job)

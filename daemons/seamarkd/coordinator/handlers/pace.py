@@ -14,8 +14,8 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.pace import LASTING
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.training.pace import LASTING
 
 JUDGE_INTERVAL = 0.25
 """Minimum seconds between two comparisons of a job's ranks. A thousand nodes may report every second."""
@@ -83,7 +83,7 @@ class Paces:
             at_risk={place: curve.points for place, curve in job.protection.at_risk.items()},
             snapshot=job.protection.snapshot.points,
             warm_spare=job.protection.warm_spare.points,
-            losses=job.losses,
+            losses=job.steps.losses,
             checks=job.checks.kept,
         )
         return [Send(route, answer)]

@@ -1,4 +1,4 @@
-"""Takes bad hosts out of use, moves jobs off them, and clears them again. ``model/quarantine.py`` decides.
+"""Takes bad hosts out of use, moves jobs off them, and clears them again. ``model/nodes/quarantine.py`` decides.
 
 A job leaves at a fault that it has on the host, when its ranks are interrupted anyway. If it runs and the host is in
 quarantine, the node is drained, so that no step is lost. A job that has nowhere to go stays until it has. The records
@@ -44,11 +44,21 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.job import Job, has_progressed, slot_of, slots_by_node
-from seamarkd.coordinator.model.node_states import DRAIN_FOR_QUARANTINE
-from seamarkd.coordinator.model.notes import add_coded_note
-from seamarkd.coordinator.model.placement import place
-from seamarkd.coordinator.model.quarantine import REPEATS, Case, Sign, Trial, decide, is_confirmed, period, span_of
+from seamarkd.coordinator.model.jobs.job import Job, slot_of, slots_by_node
+from seamarkd.coordinator.model.jobs.notes import add_coded_note
+from seamarkd.coordinator.model.jobs.progress import has_progressed
+from seamarkd.coordinator.model.nodes.node_states import DRAIN_FOR_QUARANTINE
+from seamarkd.coordinator.model.nodes.placement import place
+from seamarkd.coordinator.model.nodes.quarantine import (
+    REPEATS,
+    Case,
+    Sign,
+    Trial,
+    decide,
+    is_confirmed,
+    period,
+    span_of,
+)
 
 CHECKED_WITHIN = 300.0
 """Seconds after a fault within which a failed health check is taken as its cause. Older agents check once a minute."""
@@ -106,7 +116,7 @@ class Quarantine:
         text = sign_in_exit(report)
         if not text and is_unplaced(report):
             return self._unplaced(now, job)
-        source = Source(job.submission, job.generation, report.iteration, slot.rank, report.incarnation)
+        source = Source(job.origin.submission, job.generation, report.iteration, slot.rank, report.incarnation)
         at, before = self._ended.get(job.spec.name, (-math.inf, source))
         if report.status == -signal.SIGABRT and now - at < SAME_FAULT and _is_same_fault(before, source):
             return []  # a library may abort without a word when its peer is gone
@@ -120,7 +130,7 @@ class Quarantine:
         if failure.kind != "faulted" or slot is None or slot.node != failure.node or job.state != "RUNNING":
             return []
         if text := sign_in_cause(failure.cause):
-            source = Source(job.submission, job.generation, failure.iteration, slot.rank, failure.incarnation)
+            source = Source(job.origin.submission, job.generation, failure.iteration, slot.rank, failure.incarnation)
             judged = self._sign(now, job, slot, text, source)
         else:
             judged = self._unplaced(now, job) if is_unplaced(failure.cause) else []
@@ -132,7 +142,7 @@ class Quarantine:
         slot = slot_of(job, member)
         if slot is None:
             return []
-        source = Source(job.submission, job.generation, job.iteration, slot.rank, "")
+        source = Source(job.origin.submission, job.generation, job.iteration, slot.rank, "")
         self._history.faulted(now, slot.node)
         text = shortened(f"reported: {report.evidence}", LONGEST_SIGN)
         return [*self._sign(now, job, slot, text, source), *self._drain_if_possible(now, slot.node)]
@@ -145,7 +155,9 @@ class Quarantine:
         slot = next((slot for slot in job.slots if slot.node == node), None)
         if slot is None or node in self._cluster.quarantined or not self._can_move(now, job, node):
             return []
-        sign = Sign(now + self._cluster.unix_offset, job.submission, slot.group_rank, shortened(evidence, LONGEST_SIGN))
+        sign = Sign(
+            now + self._cluster.unix_offset, job.origin.submission, slot.group_rank, shortened(evidence, LONGEST_SIGN)
+        )
         return [*self._judge(now, job, node, sign, repeats=1), *self._drain_if_possible(now, node)]
 
     def checked(self, now: float, node: str) -> list[Effect]:
@@ -183,10 +195,10 @@ class Quarantine:
     # --- verdicts --------------------------------------------------------------------------------------------
 
     def _unplaced(self, now: float, job: Job) -> list[Effect]:
-        at, slots = job.checks_expected
+        at, slots = job.network.checks_expected
         if slots is job.slots and now - at < EXPECT_INTERVAL:
             return []
-        job.checks_expected = now, job.slots
+        job.network.checks_expected = now, job.slots
         return self._expect_checks(now, job, list(slots_by_node(job)))
 
     def _expect_checks(self, now: float, job: Job, nodes: Sequence[str]) -> list[Effect]:
@@ -202,7 +214,7 @@ class Quarantine:
             return []
         self._counted[slot.node] = now, source
         self._history.add_event(now, slot.node, "evidence", text, job.spec.name, slot.rank)
-        sign = Sign(now + self._cluster.unix_offset, job.submission, slot.group_rank, f"rank {slot.rank} {text}")
+        sign = Sign(now + self._cluster.unix_offset, job.origin.submission, slot.group_rank, f"rank {slot.rank} {text}")
         # What a running process tells is about its host, and the job can leave only by a drain.
         may_be_the_script = bool(source.process) and not names_the_hardware(text)
         judged = self._judge(now, job, slot.node, sign, may_be_the_script=may_be_the_script)
@@ -233,7 +245,7 @@ class Quarantine:
             # Both hosts are tried from now on, for equally long.
             span = self._cluster.trials[left].span
             history.set_trial(left, replace(self._cluster.trials[left], began=sign.at))
-        trial = Trial(job.spec.name, job.submission, sign.group, len(verdict.signs), span, evidence=evidence)
+        trial = Trial(job.spec.name, job.origin.submission, sign.group, len(verdict.signs), span, evidence=evidence)
         if verdict.kind == "quarantine":
             return self._quarantine(now, job, node, evidence, trial)
         history.set_trial(node, trial)
@@ -242,7 +254,7 @@ class Quarantine:
 
     def _blame_script(self, now: float, job: Job, node: str, sign: Sign, left: Sequence[str]) -> list[Effect]:
         for suspect in (node, *left):
-            self._history.excuse(suspect, job.submission)
+            self._history.excuse(suspect, job.origin.submission)
         for cleared in left:
             self._history.clear(now, cleared, f"the fault of job {job.spec.name} came again on node {node}", keep=True)
         so = f"{listed(sorted(left))} {'are' if len(left) > 1 else 'is'} cleared"
@@ -272,7 +284,7 @@ class Quarantine:
         return self._tell(job, f"node {node} is in quarantine, and {then}: {evidence}")
 
     def _tell(self, job: Job, text: str, code: str = OTHER_NOTE) -> list[Effect]:
-        is_new = add_coded_note(job.notes, job.coded_notes, Note(text, code))
+        is_new = add_coded_note(job.texts.notes, job.texts.coded_notes, Note(text, code))
         return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
 
     def follow_trials(self, now: float, failing: Job | None = None) -> None:
@@ -280,7 +292,7 @@ class Quarantine:
         history, at = self._history, now + self._cluster.unix_offset
         for node, trial in list(self._cluster.trials.items()):
             job = self._cluster.jobs.get(trial.name)
-            if job is None or job.submission != trial.job:
+            if job is None or job.origin.submission != trial.job:
                 if trial.name not in self._cluster.reserved:
                     history.clear(now, node, f"nothing is known of job {trial.name} any more", keep=True)
             elif job.state in ENDED:
@@ -320,8 +332,13 @@ class Quarantine:
     def _can_move(self, now: float, job: Job, node: str) -> bool:
         """Whether the job could run without this node, and would not lose all its work."""
         cluster = self._cluster
-        is_unsaved = (job.tracked or job.wrapped) and has_progressed(job) and not job.checkpoint and not job.disks
-        if len(slots_by_node(job)) == 1 and is_unsaved and len(job.progress.faults) < REPEATS - 1:
+        is_unsaved = (
+            (job.script.tracked or job.script.wrapped)
+            and has_progressed(job)
+            and not job.saves.checkpoint
+            and not job.saves.disks
+        )
+        if len(slots_by_node(job)) == 1 and is_unsaved and len(job.restart.progress.faults) < REPEATS - 1:
             # Its state may be only in this host's memory, and it is still making progress.
             return False
         free = cluster.free(now, job)
@@ -335,10 +352,10 @@ class Quarantine:
             return False
         if not self._can_move(now, job, node):
             return False
-        count = sum(sign.job == job.submission for sign in self._history.records[node].signs)
-        job.budget.refund(count)
-        job.progress.forgive()
-        job.failed_starts = 0
+        count = sum(sign.job == job.origin.submission for sign in self._history.records[node].signs)
+        job.restart.budget.refund(count)
+        job.restart.progress.forgive()
+        job.restart.failed_starts = 0
         return True
 
     def move(self, now: float, job: Job, node: str, ended: WorkerExited | None = None) -> list[Effect]:
@@ -346,7 +363,7 @@ class Quarantine:
 
         A restart of all workers needs no move, because placement avoids the node.
         """
-        joinable = job.spec.policy == "replace" and (job.wrapped or job.spec.independent)
+        joinable = job.spec.policy == "replace" and (job.script.wrapped or job.spec.independent)
         if job.state != "RUNNING" or not joinable or node not in slots_by_node(job):
             return []
         cluster = self._cluster
@@ -355,17 +372,17 @@ class Quarantine:
         effects += self._failures.node_lost(now, job, node, cut_off=why)
         if job.state != "RUNNING" or node in slots_by_node(job):
             return effects
-        if node != job.store_node:
+        if node != job.tcp_store.node:
             return [*effects, *cluster.stop_leftovers(job, node)]
         # The roster ends its workers at once. The rest of the job ends there when another node has the TCPStore.
-        sentence, job.store_refusals[node] = job.sentence, why
+        sentence, job.tcp_store.refusals[node] = job.texts.sentence, why
         effects += [*cluster.to_node(node, cluster.roster(now, job)), *self._stores.move(now, job)]
-        job.sentence = sentence
+        job.texts.sentence = sentence
         return effects
 
     def _losses(self, now: float, job: Job, node: str, why: str, ended: WorkerExited | None) -> list[MemberLost]:
         """Builds the ``MemberLost`` reports that make the lighthouse drop the job's processes on a node."""
-        slots = [slot for slot in job.slots if slot.node == node and slot.member not in job.finished]
+        slots = [slot for slot in job.slots if slot.node == node and slot.member not in job.ranks.finished]
         found = [
             (slot.member, job.processes[slot.member].incarnation) for slot in slots if slot.member in job.processes
         ]
@@ -426,5 +443,5 @@ def _is_same_fault(first: Source, second: Source) -> bool:
 def _evidence(job: Job, signs: Sequence[Sign]) -> str:
     texts = Counter(sign.text for sign in signs)
     what = "; ".join(f"{text} ({count} times)" if count > 1 else text for text, count in texts.most_common(REPEATS))
-    earlier = " and earlier ones" if any(sign.job != job.submission for sign in signs) else ""
+    earlier = " and earlier ones" if any(sign.job != job.origin.submission for sign in signs) else ""
     return f"in job {job.spec.name}{earlier}, {what}"

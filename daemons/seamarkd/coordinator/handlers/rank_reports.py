@@ -21,13 +21,14 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.older_releases import coded_note, is_older_bucket_error
 from seamarkd.coordinator.handlers.quarantine import Quarantine
-from seamarkd.coordinator.model.checks import thinned
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job, is_in_drill
-from seamarkd.coordinator.model.notes import add_coded_note, add_note
-from seamarkd.coordinator.model.saves import outage_note, take_report, take_training, unsaved
+from seamarkd.coordinator.model.failures.drill import NO_DRILL, Drill
+from seamarkd.coordinator.model.failures.interruptions import is_in_drill
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.notes import add_coded_note, add_note
+from seamarkd.coordinator.model.training.checks import thinned
+from seamarkd.coordinator.model.training.saves import outage_note, take_report, take_training, unsaved
 
 
 class RankReports:
@@ -44,7 +45,7 @@ class RankReports:
         match report:
             case Note():
                 note = report if report.code else coded_note(report.text)
-                has_changed = add_coded_note(job.notes, job.coded_notes, note)
+                has_changed = add_coded_note(job.texts.notes, job.texts.coded_notes, note)
             case SaveReport():
                 has_changed = _take_save(now, job, report)
             case TrainingReport():
@@ -52,7 +53,7 @@ class RankReports:
             case ResumeVerdict():
                 has_changed = self._take_verdict(now, job, message, report)
             case LossReport():
-                job.losses = thinned([*job.losses, *report.losses])
+                job.steps.losses = thinned([*job.steps.losses, *report.losses])
             case _ if not is_from_latest_process(job, message):
                 pass  # The other reports are about the process itself.
             case HardwareReport():
@@ -65,7 +66,7 @@ class RankReports:
             case ErrorReport():
                 _take_error(job, report)
             case BucketReport():
-                job.bucket_failed_in = job.generation
+                job.outages.bucket_failed_in = job.generation
             case _:
                 assert_never(report)
         return [persist(job), *self._cluster.notify_followers(job)] if has_changed else []
@@ -90,51 +91,55 @@ def is_from_latest_process(job: Job, message: RankReport | AbortJob) -> bool:
 
 
 def _take_outage(job: Job, member: str, report: OutageReport) -> None:
-    job.outage_errors[member] = report.outage
+    job.outages.errors[member] = report.outage
     if is_older_bucket_error(report.outage):
-        job.bucket_failed_in = job.generation
+        job.outages.bucket_failed_in = job.generation
     if report.earlier_state:
-        job.earlier_state = report.earlier_state
-        job.tracked = True
+        job.saves.earlier_state = report.earlier_state
+        job.script.tracked = True
 
 
 def _take_error(job: Job, report: ErrorReport) -> None:
     # These restart in other ways, and have limits of their own.
-    has_own_limits = job.wrapped or job.spec.independent or job.shards is not None
+    has_own_limits = job.script.wrapped or job.spec.independent or job.shards is not None
     if not has_own_limits and not is_in_drill(job):
-        job.restore_errors = job.restore_errors.after(report, job.generation, LEAVE_OUT.read(job.spec.env))
+        job.restart.restore_errors = job.restart.restore_errors.after(
+            report, job.generation, LEAVE_OUT.read(job.spec.env)
+        )
 
 
 def _take_drill(job: Job, message: RankReport, report: DrillReport) -> None:
     if not report.called_off:
         node = job.processes[message.member].node
-        job.drill = Drill(job.generation, message.member, message.incarnation, report.drill_rank, node, report.step)
-        job.tracked = True
-    elif job.drill is None or 0 < report.step == job.drill.step:
-        job.drill = Drill()
-        add_note(job.notes, NO_DRILL + report.called_off)
+        job.restart.drill = Drill(
+            job.generation, message.member, message.incarnation, report.drill_rank, node, report.step
+        )
+        job.script.tracked = True
+    elif job.restart.drill is None or 0 < report.step == job.restart.drill.step:
+        job.restart.drill = Drill()
+        add_note(job.texts.notes, NO_DRILL + report.called_off)
 
 
 def _take_training(job: Job, member: str, report: TrainingReport) -> bool:
     """Records that a run or its emergency checkpoint begins. Returns whether the job's record has changed."""
     if report.saves < 0:
         # The worker's command has gone on after the failure of one of its programs.
-        job.outage_errors.pop(member, None)
-    if report.saves < 0 and report.training != next(reversed(job.trainings), None):
+        job.outages.errors.pop(member, None)
+    if report.saves < 0 and report.training != next(reversed(job.saves.trainings), None):
         job.protection.interrupted()
         job.protection.forget_snapshots()
-    known = job.trainings.get(report.training)
-    take_training(job.trainings, report)
+    known = job.saves.trainings.get(report.training)
+    take_training(job.saves.trainings, report)
     # Each host reports the same emergency checkpoint.
-    return report.saves < 0 or job.trainings.get(report.training) != known
+    return report.saves < 0 or job.saves.trainings.get(report.training) != known
 
 
 def _take_save(now: float, job: Job, report: SaveReport) -> bool:
     """Records a checkpoint or its failure. Returns whether the job's record has changed."""
-    before = unsaved(job.disks)
-    changed = take_report(job.disks, job.trainings, job.incomplete_saves, report)
+    before = unsaved(job.saves.disks)
+    changed = take_report(job.saves.disks, job.saves.trainings, job.saves.incomplete, report)
     if changed and not report.found and not report.error:
         job.protection.saved(now, report.step)
-    if note := outage_note(job.notes, before, report, unsaved(job.disks)):
-        add_note(job.notes, note)
+    if note := outage_note(job.texts.notes, before, report, unsaved(job.saves.disks)):
+        add_note(job.texts.notes, note)
     return changed

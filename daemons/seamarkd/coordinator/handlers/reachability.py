@@ -13,23 +13,16 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import (
-    Cause,
-    Failure,
-    MemberLost,
-    NodesProbed,
-    ProbeNodes,
-    Slot,
-)
+from seamark.protocol.messages import Cause, Failure, MemberLost, NodesProbed, ProbeNodes, Slot
 from seamarkd.common.detectors import CUT_OFF
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.interruptions import as_event
-from seamarkd.coordinator.model.job import Job, slots_by_node
-from seamarkd.coordinator.model.links import (
+from seamarkd.coordinator.model.failures.interruptions import as_event
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.nodes.links import (
     Link,
     explained,
     far_ends,
@@ -100,12 +93,12 @@ class Reachability:
         """Probes connectivity between the job's nodes if a broken link may have caused a rank's failure."""
         cluster = self._cluster
         runs = job.state in ("STARTING", "RUNNING", "RESTARTING") and not job.spec.independent
-        if not runs or now < job.probed_at + PAUSE or not may_be_a_link(failure.cause):
+        if not runs or now < job.network.probed_at + PAUSE or not may_be_a_link(failure.cause):
             return []
         nodes = _nodes_of(cluster, job)
         if len(nodes) < 2:
             return []
-        job.probed_at = now
+        job.network.probed_at = now
         free = cluster.free(now, job)
         used = set(nodes)
         room = [node for node, count in free.items() if count >= job.spec.nproc_per_node and node not in used]
@@ -169,30 +162,30 @@ class Reachability:
         nodes = _nodes_of(cluster, job)
         if apart := explained(nodes, unproven):
             return self._warn(job, f"after a fault, {apart}{FIREWALL}")
-        if job.notice == job.firewall_notice:
-            job.notice = ""
+        if job.texts.notice == job.texts.firewall_notice:
+            job.texts.notice = ""
         cut_off = unreachable(cluster.links, among=nodes)
         left = sorted(leaving(nodes, cluster.links))
         return [effect for node in left for effect in self._leave(now, job, node, f"node {node} {cut_off[node]}")]
 
     def _warn(self, job: Job, notice: str) -> list[Effect]:
-        if notice == job.notice:
+        if notice == job.texts.notice:
             return []
         log.warning("%s", notice, extra={"job": job.spec.name})
-        job.notice = job.firewall_notice = notice
+        job.texts.notice = job.texts.firewall_notice = notice
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _leave(self, now: float, job: Job, node: str, why: str) -> list[Effect]:
         """Takes the job's ranks away from a node, as if the node were lost."""
         cluster, effects = self._cluster, list[Effect]()
         runs = job.state in ("STARTING", "RUNNING")
-        gone = job.finished | job.failed if runs else job.finished
+        gone = job.ranks.finished | job.ranks.failed if runs else job.ranks.finished
         for slot in job.slots:
             if slot.node == node and slot.member not in gone:
                 process = job.processes.get(slot.member)
                 # A process is lost only once. During a restart its end may be recorded already, without this cause.
                 failure = _loss(now, job, slot, process.incarnation if process and runs else "unknown", why)
-                cluster.add_failure(now, job, as_event(job, failure), alone=not runs and not job.nodes_to_stop)
+                cluster.add_failure(now, job, as_event(job, failure), alone=not runs and not job.ranks.nodes_to_stop)
                 if runs and process is not None and process.alive:
                     effects.append(ToLighthouse(self._report(job, failure)))
         if not runs:
@@ -201,9 +194,9 @@ class Reachability:
         effects += self._failures.node_lost(now, job, node, cut_off=why)
         if job.state != "RUNNING":
             return effects
-        if node == job.store_node:
+        if node == job.tcp_store.node:
             # The new store's node is told to the others; then everything of the job ends here.
-            return [*effects, *(self._stores.move(now, job) if job.next_store_node in ("", node) else [])]
+            return [*effects, *(self._stores.move(now, job) if job.tcp_store.next_node in ("", node) else [])]
         return [*effects, *([] if node in slots_by_node(job) else cluster.stop_leftovers(job, node))]
 
     def _report(self, job: Job, failure: Failure) -> MemberLost:
@@ -224,7 +217,7 @@ class Reachability:
 
 def _nodes_of(cluster: Cluster, job: Job) -> list[str]:
     """Returns the registered nodes that the job uses, starting with the node of its TCPStore."""
-    return [node for node in dict.fromkeys([job.store_node, *slots_by_node(job)]) if node in cluster.nodes]
+    return [node for node in dict.fromkeys([job.tcp_store.node, *slots_by_node(job)]) if node in cluster.nodes]
 
 
 def _loss(now: float, job: Job, slot: Slot, incarnation: str, why: str) -> Failure:

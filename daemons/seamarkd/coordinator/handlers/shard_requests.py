@@ -34,8 +34,8 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.model.cluster import Node
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.fault_causes import LINES_SHOWN
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.failures.fault_causes import LINES_SHOWN
+from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.records import SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun, highest_id, may_change, resumed_datasets
@@ -120,7 +120,7 @@ class ShardRequests:
         """Restores the shards of a job after a restart of the coordinator."""
         self._numbers.skip_past(highest_id(saved.datasets, saved.decisions), self._first_id())
         shards = self.of(job)
-        shards.previous.prepare(saved.datasets, job.unopened, job.inputs)
+        shards.previous.prepare(saved.datasets, job.data.unopened, job.data.inputs)
         shards.restore(now, saved)
 
     def take_over(self, job: Job, earlier: PreviousRun, resume: Resume) -> list[SavedDataset]:
@@ -131,10 +131,10 @@ class ShardRequests:
         names = {dataset.spec.name for dataset in kept}
         decisions = [decision for decision in earlier.decisions if decision.dataset in names]
         self._numbers.skip_past(highest_id(kept, decisions), self._first_id())
-        job.unopened = {dataset.spec.name: may_change(dataset, earlier.state, resume) for dataset in kept}
-        job.inputs = {name: text for name, text in earlier.inputs.items() if name in names}
+        job.data.unopened = {dataset.spec.name: may_change(dataset, earlier.state, resume) for dataset in kept}
+        job.data.inputs = {name: text for name, text in earlier.inputs.items() if name in names}
         shards = self.of(job)
-        shards.previous.prepare(kept, job.unopened, job.inputs)
+        shards.previous.prepare(kept, job.data.unopened, job.data.inputs)
         shards.decisions.extend(decisions)
         return kept
 
@@ -162,10 +162,13 @@ class ShardRequests:
         hold = "drain" if node.draining else self._hold(job)
         effects = self._send(job, shards.handle(now, request, process.node, hold))
         previous = shards.previous
-        if not isinstance(request, OpenShards) or (job.inputs, job.unopened) == (previous.inputs, previous.unopened):
+        if not isinstance(request, OpenShards) or (job.data.inputs, job.data.unopened) == (
+            previous.inputs,
+            previous.unopened,
+        ):
             return effects
-        job.inputs, job.unopened = dict(previous.inputs), dict(previous.unopened)
-        job.notice = previous.notice or job.notice
+        job.data.inputs, job.data.unopened = dict(previous.inputs), dict(previous.unopened)
+        job.texts.notice = previous.notice or job.texts.notice
         return [persist(job), *effects]
 
     def failure_reported(self, now: float, job: Job, report: ReportFailure) -> list[Effect]:
@@ -268,8 +271,8 @@ def _keeping_lines_of_a_failed_shard(job: Job, lines: list[str]) -> Iterator[Non
     yield
     new = takewhile(lambda decision: decision.number != known, reversed(decisions))
     actions = {decision.action for decision in new}
-    if GiveUp.__name__ in actions or (Quarantine.__name__ in actions and not job.failed_shard_lines):
-        job.failed_shard_lines = lines
+    if GiveUp.__name__ in actions or (Quarantine.__name__ in actions and not job.ending.failed_shard_lines):
+        job.ending.failed_shard_lines = lines
 
 
 def _nodes_with_workers(job: Job) -> frozenset[str]:

@@ -9,7 +9,7 @@ from seamark.protocol.messages import JobSignalled, SignalJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.jobs.job import Job
 
 SIGNALS_KEPT = 1_000
 """Number of recent signal deliveries that are remembered, to recognize retried requests."""

@@ -1,4 +1,4 @@
-"""Tracks the silent hosts that jobs wait for, until they are back or are given up (``model/silent_hosts.py``).
+"""Tracks the silent hosts that jobs wait for, until they are back or are given up (``model/nodes/silent_hosts.py``).
 
 The lighthouse reports a silent node once, and then forgets it. From then on the node is *suspected*, and the
 coordinator judges it by the heartbeats that it receives itself. A node stays suspected for a while after its return,
@@ -21,9 +21,9 @@ from seamarkd.coordinator.handlers.node_history import LATE, NodeHistory
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.interruptions import as_event
-from seamarkd.coordinator.model.job import Job, slots_by_node
-from seamarkd.coordinator.model.silent_hosts import host_timeout, needs_restart_without, waits_for_hosts
+from seamarkd.coordinator.model.failures.interruptions import as_event
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.nodes.silent_hosts import host_timeout, needs_restart_without, waits_for_hosts
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class SilentHosts:
             return
         self._awake_since = now
         for job in self._cluster.jobs.values():
-            job.suspected_nodes = dict.fromkeys(job.suspected_nodes, now)
+            job.network.suspected_nodes = dict.fromkeys(job.network.suspected_nodes, now)
             job.waits.silent_since = {node: min(now, since + paused) for node, since in job.waits.silent_since.items()}
 
     def suspect(self, now: float, job: Job, node: str) -> bool:
@@ -67,9 +67,9 @@ class SilentHosts:
         if now - since >= host_timeout(now, job) or not self._may_wait(job, [node, *job.waits.silent_since]):
             return False
         log.info("a job waits for a silent node", extra={"job": job.spec.name, "node": node})
-        job.suspected_nodes[node], job.waits.silent_since[node] = now, since
+        job.network.suspected_nodes[node], job.waits.silent_since[node] = now, since
         # The spares are reviewed at once, so that they are warm if the node stays away.
-        job.warm_review_at = now
+        job.spares.review_at = now
         return True
 
     def check_start(self, now: float, job: Job) -> list[Effect]:
@@ -83,27 +83,29 @@ class SilentHosts:
 
     def review(self, now: float, job: Job) -> list[Effect]:
         """Updates which suspected nodes are silent, and gives them up if the job has no reason to wait any longer."""
-        if not job.suspected_nodes:
+        if not job.network.suspected_nodes:
             return []
         silent = job.waits.silent_since
-        running = {slot.node for slot in _running_on(job, job.suspected_nodes)}
-        for node, doubted_at in list(job.suspected_nodes.items()):
+        running = {slot.node for slot in _running_on(job, job.network.suspected_nodes)}
+        for node, doubted_at in list(job.network.suspected_nodes.items()):
             if node in running and not self._is_back(now, job, node):
-                job.suspected_nodes[node] = now
+                job.network.suspected_nodes[node] = now
                 silent.setdefault(node, self._last_heard(node))
                 continue
             if silent.pop(node, None) is not None and node in running:
                 log.info("a silent node is back", extra={"job": job.spec.name, "node": node})
             if node not in running or not waits_for_hosts(job) or now - doubted_at >= NODE_SILENT:
-                del job.suspected_nodes[node]
+                del job.network.suspected_nodes[node]
         if silent and not (waits_for_hosts(job) and self._may_wait(job, silent)):
             return self.give_up(now, job)
-        return [] if job.suspected_nodes else [persist(job)]
+        return [] if job.network.suspected_nodes else [persist(job)]
 
     def give_up(self, now: float, job: Job) -> list[Effect]:
         """Declares the job's silent nodes lost."""
         cluster, nodes = self._cluster, sorted(job.waits.silent_since)
-        job.suspected_nodes = {node: at for node, at in job.suspected_nodes.items() if node not in nodes}
+        job.network.suspected_nodes = {
+            node: at for node, at in job.network.suspected_nodes.items() if node not in nodes
+        }
         job.waits.forget_reports()
         if job.state in ("STARTING", "RUNNING", "RESTARTING"):
             for slot in _running_on(job, nodes):
@@ -113,11 +115,15 @@ class SilentHosts:
         # The failure that has ended the wait may be a consequence of the silence, such as the timeout of a collective.
         meanwhile = f"while {'node' if len(nodes) == 1 else 'nodes'} {listed(nodes)} did not answer"
         if job.state == "RESTARTING":
-            job.sentence = job.restarted_because = f"{meanwhile}, {job.sentence}"
-        elif job.state == "STOPPING" and job.outcome == "FAILED":
-            job.result = f"{meanwhile}, {job.result}"
+            job.texts.sentence = job.restart.reason = f"{meanwhile}, {job.texts.sentence}"
+        elif job.state == "STOPPING" and job.ending.outcome == "FAILED":
+            job.ending.result = f"{meanwhile}, {job.ending.result}"
         effects = [effect for node in nodes for effect in self._failures.node_lost(now, job, node)]
-        if job.state == "RUNNING" and job.store_node in nodes and job.next_store_node in ("", job.store_node):
+        if (
+            job.state == "RUNNING"
+            and job.tcp_store.node in nodes
+            and job.tcp_store.next_node in ("", job.tcp_store.node)
+        ):
             effects += self._stores.move(now, job)
         effects += self._lifecycle.stop_waiting(now, job, set(nodes))
         return [persist(job), *effects, *cluster.notify_followers(job)]
@@ -149,7 +155,7 @@ class SilentHosts:
     def _is_back(self, now: float, job: Job, node: str) -> bool:
         """Whether a suspected node sends heartbeats again, and has not lost the job's processes with a reboot."""
         known = self._cluster.nodes.get(node)
-        if known is None or known.last_beat <= job.suspected_nodes[node] or now - known.last_beat >= HEARD:
+        if known is None or known.last_beat <= job.network.suspected_nodes[node] or now - known.last_beat >= HEARD:
             return False
         processes = (job.processes.get(slot.member) for slot in _running_on(job, [node]))
         return job.state != "RUNNING" or all(one is None or one.route == known.route for one in processes)
@@ -157,7 +163,7 @@ class SilentHosts:
 
 def _running_on(job: Job, nodes: Collection[str]) -> list[Slot]:
     """Returns the job's slots on these nodes whose workers are not known to have ended."""
-    ended = job.finished | job.failed
+    ended = job.ranks.finished | job.ranks.failed
     return [slot for slot in job.slots if slot.node in nodes and slot.member not in ended]
 
 

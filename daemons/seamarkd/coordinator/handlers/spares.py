@@ -1,7 +1,7 @@
 """Keeps free nodes warm for running jobs, and lets the ranks of a draining node move when their next node is warm.
 
 Nothing of this is stored. Each agent tells what it has when it introduces itself, and gives up what is not wanted.
-``model/spares.py`` has the rules.
+``model/nodes/spares.py`` has the rules.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from seamarkd.common.effects import Send
 from seamarkd.common.last_lines import RUNS
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.gpus import GpuUses, gpus_for
-from seamarkd.coordinator.model.job import Job, slots_by_node
-from seamarkd.coordinator.model.spares import choose, destinations, is_replaced, must_wait, outlook, wanted
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.nodes.gpus import GpuUses, gpus_for
+from seamarkd.coordinator.model.nodes.spares import choose, destinations, is_replaced, must_wait, outlook, wanted
 
 log = logging.getLogger(__name__)
 
@@ -62,10 +62,10 @@ class Spares:
         self._introduced.discard(name)
         effects: list[Effect] = []
         for job in cluster.jobs.values():
-            state = job.warm.get(name)
+            state = job.spares.warm.get(name)
             if state and job.spec.name not in report.jobs and (is_complete or state != "ordered"):
-                del job.warm[name]
-                job.warm_review_at = now
+                del job.spares.warm[name]
+                job.spares.review_at = now
         for job_name, reported in report.jobs.items():
             known = cluster.jobs.get(job_name)
             if known is not None and known.state in ACTIVE and name in slots_by_node(known):
@@ -73,19 +73,19 @@ class Spares:
             if reported == "failed":
                 log.warning("node %s can't be kept warm: see its agent's log", name, extra={"job": job_name})
                 if known is not None:
-                    known.warm.pop(name, None)
-                    known.warm_failures[name] = now
-            elif known is not None and name in known.warm:
-                known.warm[name] = reported
+                    known.spares.warm.pop(name, None)
+                    known.spares.failures[name] = now
+            elif known is not None and name in known.spares.warm:
+                known.spares.warm[name] = reported
             elif known is not None and self._could_use(now, known, name):
                 # An earlier coordinator has asked for it, perhaps for an earlier job of this name.
                 effects += self._keep_warm(known, name)
-                known.warm_review_at = now
+                known.spares.review_at = now
             else:
                 effects.append(Send(route, WarmOrder(job_name, "give-up")))
         for job_name in self._staying.pop(name, []):
             if not node.draining and job_name in cluster.jobs and cluster.jobs[job_name].state == "RUNNING":
-                cluster.jobs[job_name].sentence = RUNS
+                cluster.jobs[job_name].texts.sentence = RUNS
                 effects += cluster.notify_followers(cluster.jobs[job_name])
         if report.staying:
             self._staying[name] = report.staying
@@ -93,24 +93,24 @@ class Spares:
 
     def imports_told(self, now: float, job: Job, report: JobImports) -> list[Effect]:
         """Forwards the list of modules that the job's workers import to the warm spares that lack it."""
-        lacking, job.lack_imports = _lacking_imports(job), set()
+        lacking, job.spares.lack_imports = _lacking_imports(job), set()
         return [effect for node in sorted(lacking) for effect in self._order(job, node, report.imports)]
 
     def tick(self, now: float) -> list[Effect]:
         """Releases warm spares that are no longer free, and looks for replacements."""
         cluster = self._cluster
-        used = cluster.used_slots() if any(job.warm for job in cluster.jobs.values()) else {}
+        used = cluster.used_slots() if any(job.spares.warm for job in cluster.jobs.values()) else {}
         effects: list[Effect] = []
         due: list[Job] = []
         for job in cluster.jobs.values():
-            for node in [node for node in job.warm if not self._stays_warm(now, job, node, used)]:
+            for node in [node for node in job.spares.warm if not self._stays_warm(now, job, node, used)]:
                 effects += give_up(cluster, job, node)
-            if job.state != "RUNNING" or job.warm_review_at < 0:
-                job.warm_review_at = now + REVIEW_INTERVAL
-            elif now >= job.warm_review_at:
+            if job.state != "RUNNING" or job.spares.review_at < 0:
+                job.spares.review_at = now + REVIEW_INTERVAL
+            elif now >= job.spares.review_at:
                 due.append(job)
             effects += self._ask_for_imports(now, job)
-        for job in sorted(due, key=lambda job: job.warm_review_at)[:REVIEWS_PER_TICK]:
+        for job in sorted(due, key=lambda job: job.spares.review_at)[:REVIEWS_PER_TICK]:
             effects += self._review(now, job, [*self._leaving(job), *job.waits.silent_since])
         return [*effects, *self._move_staying(now)]
 
@@ -145,7 +145,11 @@ class Spares:
 
     def _could_use(self, now: float, job: Job, node: str) -> bool:
         """Whether the job lacks a warm node and may run on this one. No other node may be sent its environment."""
-        if job.state != "RUNNING" or len(job.warm) >= wanted(job.spec) or node in (job.store_node, job.next_store_node):
+        if (
+            job.state != "RUNNING"
+            or len(job.spares.warm) >= wanted(job.spec)
+            or node in (job.tcp_store.node, job.tcp_store.next_node)
+        ):
             return False
         return node in destinations(job, self._cluster.free(now, job), self._cluster.links, self._leaving(job))
 
@@ -167,23 +171,23 @@ class Spares:
     def _review(self, now: float, job: Job, leaving: list[str]) -> list[Effect]:
         """Adds or releases warm spares until the job has the number it wants, as far as nodes are free."""
         cluster = self._cluster
-        job.warm_review_at = now + REVIEW_INTERVAL
-        job.warm_failures = {node: at for node, at in job.warm_failures.items() if now - at < RETRY_AFTER}
+        job.spares.review_at = now + REVIEW_INTERVAL
+        job.spares.failures = {node: at for node, at in job.spares.failures.items() if now - at < RETRY_AFTER}
         count = wanted(job.spec, len(leaving) if is_replaced(job, len(leaving)) else 0)
         found = destinations(job, cluster.free(now, job), cluster.links, leaving) if count else []
-        kept = [node for node in found if node in job.warm][:count]
-        effects = [effect for node in sorted(job.warm.keys() - kept) for effect in give_up(cluster, job, node)]
+        kept = [node for node in found if node in job.spares.warm][:count]
+        effects = [effect for node in sorted(job.spares.warm.keys() - kept) for effect in give_up(cluster, job, node)]
         if len(kept) < count:
-            taken = {*kept, *job.warm_failures, job.store_node, job.next_store_node}
+            taken = {*kept, *job.spares.failures, job.tcp_store.node, job.tcp_store.next_node}
             cold = [node for node in found if node not in taken and self._is_able(node)]
-            warm = Counter(node for other in cluster.jobs.values() for node in other.warm)
+            warm = Counter(node for other in cluster.jobs.values() for node in other.spares.warm)
             for node in choose(cold, count - len(kept), cluster.used_slots(), warm, cluster.suspects) if cold else ():
                 effects += self._keep_warm(job, node)
         return [*effects, *self._ask_for_imports(now, job)]
 
     def _keep_warm(self, job: Job, node: str) -> list[Effect]:
-        job.warm[node] = "ordered"
-        job.lack_imports.add(node)
+        job.spares.warm[node] = "ordered"
+        job.spares.lack_imports.add(node)
         return self._order(job, node, None)
 
     def _order(self, job: Job, node: str, imports: str | None) -> list[Effect]:
@@ -191,21 +195,21 @@ class Spares:
         if node not in cluster.nodes:
             return []
         gpus = gpus_for(cluster, job, node, GpuUses(cluster, [node]))
-        order = KeepWarm(job.spec.name, job.spec, job.master_addr, gpus, imports)
+        order = KeepWarm(job.spec.name, job.spec, job.tcp_store.master_addr, gpus, imports)
         try:
             encode(order)
         except UnsendableError:
             # The job's arguments leave no room for its imports.
-            order = KeepWarm(job.spec.name, job.spec, job.master_addr, gpus, imports and "")
+            order = KeepWarm(job.spec.name, job.spec, job.tcp_store.master_addr, gpus, imports and "")
         return cluster.to_node(node, order)
 
     def _ask_for_imports(self, now: float, job: Job) -> list[Effect]:
-        job.lack_imports = _lacking_imports(job)
-        if not job.lack_imports:
-            job.ask_imports_at = now
-        if not job.lack_imports or job.state != "RUNNING" or now < job.ask_imports_at:
+        job.spares.lack_imports = _lacking_imports(job)
+        if not job.spares.lack_imports:
+            job.spares.ask_imports_at = now
+        if not job.spares.lack_imports or job.state != "RUNNING" or now < job.spares.ask_imports_at:
             return []
-        job.ask_imports_at = now + ASK_AGAIN
+        job.spares.ask_imports_at = now + ASK_AGAIN
         # Rank 0 often imports more than the others, and a rank that has just moved may not have begun.
         for slot in sorted(job.slots, key=lambda slot: (slot.placed, -slot.rank)):
             if self._is_able(slot.node) and self._cluster.beats(now, slot.node):
@@ -231,18 +235,20 @@ class Spares:
         return effects
 
     def _say_waiting(self, job: Job, leaving: list[str]) -> list[Effect]:
-        starting = next(node for node, state in job.warm.items() if state != "ready")
+        starting = next(node for node, state in job.spares.warm.items() if state != "ready")
         why = self._cluster.nodes[leaving[0]].draining
-        before = job.sentence
-        job.sentence = f"node {leaving[0]} drains: {why}; the job trains until {starting} has imported its modules"
-        return self._cluster.notify_followers(job) if job.sentence != before else []
+        before = job.texts.sentence
+        job.texts.sentence = (
+            f"node {leaving[0]} drains: {why}; the job trains until {starting} has imported its modules"
+        )
+        return self._cluster.notify_followers(job) if job.texts.sentence != before else []
 
 
 def _lacking_imports(job: Job) -> set[str]:
-    return {node for node in job.lack_imports if job.warm.get(node, "ready") != "ready"}
+    return {node for node in job.spares.lack_imports if job.spares.warm.get(node, "ready") != "ready"}
 
 
 def give_up(cluster: Cluster, job: Job, node: str) -> list[Effect]:
     """Ends the job's fork server on a warm node."""
-    del job.warm[node]
+    del job.spares.warm[node]
     return cluster.to_node(node, WarmOrder(job.spec.name, "give-up"))

@@ -13,15 +13,7 @@ from itertools import islice
 from msgspec import Struct, field
 
 from seamark.protocol import cause_codes
-from seamark.protocol.messages import (
-    Cause,
-    Failure,
-    NodeLost,
-    NodesProbed,
-    ProbeNodes,
-    Slot,
-    WorkersStopped,
-)
+from seamark.protocol.messages import Cause, Failure, NodeLost, NodesProbed, ProbeNodes, Slot, WorkersStopped
 from seamarkd.common.detectors import REBOOTED, UNKNOWN
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
@@ -29,8 +21,8 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.interruptions import as_event
-from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.failures.interruptions import as_event
+from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
 
 HEARD = 1.5
 """Seconds without a heartbeat after which a node counts as missing. Nodes send one every half second."""
@@ -70,7 +62,7 @@ class UnseenLosses:
         """Handles a node that has rebooted and lost the job's processes. This counts as one fault of the node."""
         lost = self._lose_workers(now, job, node) if job.state in ("RUNNING", "RESTARTING") else []
         # The node was asked for the store when it introduced itself. If it has answered, it has a new one.
-        store_ended = node == job.store_node and job.next_store_node != ""
+        store_ended = node == job.tcp_store.node and job.tcp_store.next_node != ""
         # A new lighthouse may not have had the roster yet in which the node has its slots.
         told: list[Effect] = [
             ToLighthouse(self._cluster.roster(now, job).for_first_release()),
@@ -87,16 +79,16 @@ class UnseenLosses:
         The node's power loss may be the reason why the other ranks exited.
         """
         job, node = self._cluster.jobs.get(report.job), self._cluster.node_at(route)
-        if job is None or node is None or (job.state, job.request) != ("RESTARTING", report.request):
+        if job is None or node is None or (job.state, job.ranks.request) != ("RESTARTING", report.request):
             return []
-        if node not in job.nodes_to_stop or self._cluster.nodes[node].draining:
+        if node not in job.ranks.nodes_to_stop or self._cluster.nodes[node].draining:
             return []
         return self._record(now, job, self._lose_workers(now, job, node))
 
     def _lose_workers(self, now: float, job: Job, node: str) -> list[Slot]:
         """Counts a fault of a rebooted node, if workers have ended with it. Returns their slots."""
-        ended = job.finished | job.failed
-        started = [slot for slot in job.slots if slot.node == node and slot.placed <= job.started_placement]
+        ended = job.ranks.finished | job.ranks.failed
+        started = [slot for slot in job.slots if slot.node == node and slot.placed <= job.places.started_placement]
         lost = [slot for slot in started if slot.member not in ended]
         if lost:
             self._history.lost(now, node, job.spec.name)
@@ -111,7 +103,7 @@ class UnseenLosses:
         what = "has rebooted or was replaced" if self._cluster.expected else "has rebooted"
         for slot in lost:
             event = as_event(job, _loss(now, job, slot, what))
-            self._cluster.add_failure(now, job, event, alone=not job.nodes_to_stop)
+            self._cluster.add_failure(now, job, event, alone=not job.ranks.nodes_to_stop)
         return [persist(job)] if lost else []
 
     # --- a host that stays away ------------------------------------------------------------------------------

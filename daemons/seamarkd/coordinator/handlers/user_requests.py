@@ -46,12 +46,11 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_options
 from seamarkd.coordinator.model.cluster import STOP_GRACE, SUSPENDED, Cluster, Node
 from seamarkd.coordinator.model.effects import DeleteJob, Effect, LoadPreviousRun, persist
-from seamarkd.coordinator.model.gpus import GpuUses
-from seamarkd.coordinator.model.job import Job, members
-from seamarkd.coordinator.model.job_status import status
-from seamarkd.coordinator.model.placement import beyond_a_guest, larger_than, refusal
-from seamarkd.coordinator.model.restart_limits import RestartBudget
-from seamarkd.coordinator.model.succession import inherit
+from seamarkd.coordinator.model.jobs.job import Job, members, submitted
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.jobs.succession import inherit
+from seamarkd.coordinator.model.nodes.gpus import GpuUses
+from seamarkd.coordinator.model.nodes.placement import beyond_a_guest, larger_than, refusal
 from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
 
 FOLLOW_FOR = 10.0
@@ -100,19 +99,19 @@ class UserRequests:
             return answer
         cluster, spec = self._cluster, request.spec
         known = cluster.jobs.get(spec.name)
-        job = cluster.jobs[spec.name] = Job(spec, RestartBudget(spec.max_restarts), now, request.submission, guest)
+        job = cluster.jobs[spec.name] = submitted(now, spec, request.submission, guest)
         # Workers of an earlier job of this name, on nodes that are away, are stopped when the nodes are back.
-        job.former_nodes = set(known.former_nodes) if known is not None else set()
-        job.books, job.previous_runs = request.books, earlier.previous_runs if earlier is not None else []
+        job.places.former_nodes = set(known.places.former_nodes) if known is not None else set()
+        job.data.books, job.data.previous_runs = request.books, earlier.previous_runs if earlier is not None else []
         kept = self._shards.take_over(job, earlier, request.resume) if earlier is not None else []
         if earlier is not None:
             lost = not_resumed(earlier, request.resume, independent=spec.independent)
-            job.notice = notice(earlier, kept, spec.argv) if kept else lost
+            job.texts.notice = notice(earlier, kept, spec.argv) if kept else lost
         elif request.books or request.resume == "always":
-            job.notice = first_run(request.books)
-        job.unread = place_to_read(spec)
-        job.commands = {request.submission: request.host} if request.host else {}
-        job.submitter, job.began_at = request.submitter, now + cluster.unix_offset
+            job.texts.notice = first_run(request.books)
+        job.saves.unread = place_to_read(spec)
+        job.origin.commands = {request.submission: request.host} if request.host else {}
+        job.origin.submitter, job.origin.began_at = request.submitter, now + cluster.unix_offset
         log.info("a job was submitted", extra={"job": spec.name, "user": guest or request.submitter or "unknown"})
         job.followers[route] = now + FOLLOW_FOR
         durable: list[Effect] = [*self._forget_oldest(), persist(job, fresh=True, kept=kept)]
@@ -121,12 +120,12 @@ class UserRequests:
     def _answer_now(self, now: float, route: bytes, request: SubmitJob, guest: str) -> list[Effect]:
         """The answer if the job exists already or can't be accepted; empty if it can begin."""
         known = self._cluster.jobs.get(request.spec.name)
-        if known is not None and request.submission in (known.submission, *known.commands):
+        if known is not None and request.submission in (known.origin.submission, *known.origin.commands):
             known.followers[route] = now + FOLLOW_FOR
             return [Send(route, status(known, now, request.request))]
-        if known is not None and known.user == guest and belongs_to(now, known, request):
+        if known is not None and known.origin.user == guest and belongs_to(now, known, request):
             known.followers[route] = now + FOLLOW_FOR
-            known.commands[request.submission] = request.host
+            known.origin.commands[request.submission] = request.host
             news = self._inherit(known, request)
             return [persist(known), Send(route, status(known, now, request.request)), *news]
         code, why = self._refusal(known, request, guest)
@@ -145,7 +144,7 @@ class UserRequests:
         cluster, spec = self._cluster, request.spec
         if (cluster.trouble and cluster.outlives_job) or cluster.suspended:
             return "READ_ONLY", f"no new jobs now: {cluster.trouble or SUSPENDED}"
-        if known is not None and known.user != guest:
+        if known is not None and known.origin.user != guest:
             return "NAME_TAKEN", f"another user has a job named {spec.name}: give this one another name with --name"
         if known is not None and known.state not in ENDED:
             if request.host and (option := difference(known.spec, spec)):
@@ -174,7 +173,7 @@ class UserRequests:
 
     def _forget_oldest(self) -> list[Effect]:
         jobs = self._cluster.jobs
-        ended = sorted((job.ended_at, name) for name, job in jobs.items() if job.state in ENDED)
+        ended = sorted((job.ending.at, name) for name, job in jobs.items() if job.state in ENDED)
         forgotten = [name for _, name in ended[:-ENDED_KEPT]]
         for name in forgotten:
             del jobs[name]
@@ -199,7 +198,7 @@ class UserRequests:
             ],
             jobs=[_listed(status(job, now), LISTED_TEXT // len(cluster.jobs)) for job in cluster.jobs.values()],
             members={job.spec.name: members(job) for job in cluster.jobs.values() if job.state not in ENDED},
-            users={job.spec.name: job.user for job in cluster.jobs.values() if job.user},
+            users={job.spec.name: job.origin.user for job in cluster.jobs.values() if job.origin.user},
             absent_nodes=history.absent(now),
             details=details_of_all(cluster, now),
             gpus=gpus.all,
@@ -231,21 +230,23 @@ class UserRequests:
         A repeated request does not extend the deadline. It can only kill the workers, skip the emergency checkpoint, or
         end the commands that would have waited for a new master.
         """
-        ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
+        ends = job.state in ENDED or (job.state == "STOPPING" and job.ending.outcome != "PENDING")
         hosts = self._cluster.expected
         if not request.master_leaves:
-            job.awaits_master = False
+            job.ending.awaits_master = False
         elif hosts is not None and not ends:
-            job.awaits_master = hosts.outlive_master(job.spec)
+            job.ending.awaits_master = hosts.outlive_master(job.spec)
         code = request.code or coded_stop(request.reason)
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}", code=code)
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
         if effects and grace:
-            job.stop_deadline += grace - STOP_GRACE
+            job.ranks.stop_deadline += grace - STOP_GRACE
             effects = [_with_grace(effect, grace, interrupt=request.interrupt) for effect in effects]
         if (request.no_save or request.kill) and job.state == "STOPPING":
             order = replace(self._lifecycle.stop_order(job), no_save=request.no_save, kill=request.kill)
-            effects += [effect for node in sorted(job.nodes_to_stop) for effect in self._cluster.to_node(node, order)]
+            effects += [
+                effect for node in sorted(job.ranks.nodes_to_stop) for effect in self._cluster.to_node(node, order)
+            ]
         return [*effects, Send(route, status(job, now, request.request))]
 
 
@@ -309,11 +310,11 @@ def belongs_to(now: float, job: Job, request: SubmitJob) -> bool:
     """
     if not request.host or difference(job.spec, request.spec):
         return False
-    if job.state not in ENDED or job.awaits_master:
+    if job.state not in ENDED or job.ending.awaits_master:
         return True
-    hosts = set(job.commands.values())
+    hosts = set(job.origin.commands.values())
     complete = len(hosts) >= job.spec.max_nodes
-    return bool(hosts) and not complete and request.host not in hosts and now < job.ended_at + LATE
+    return bool(hosts) and not complete and request.host not in hosts and now < job.ending.at + LATE
 
 
 def difference(job: JobSpec, command: JobSpec) -> str:

@@ -1,4 +1,4 @@
-"""Applies the rule of ``model/waits.py`` to running jobs: it shows what they wait for, and restarts those that hang."""
+"""Applies ``model/failures/waits.py`` to running jobs: shows what they wait for, and restarts those that hang."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.interruptions import as_event
-from seamarkd.coordinator.model.job import Job, highest_step
-from seamarkd.coordinator.model.silent_hosts import host_timeout, waits_for_hosts
-from seamarkd.coordinator.model.waits import Judgement
+from seamarkd.coordinator.model.failures.interruptions import as_event
+from seamarkd.coordinator.model.failures.waits import Judgement
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.progress import highest_step
+from seamarkd.coordinator.model.nodes.silent_hosts import host_timeout, waits_for_hosts
 
 LONGEST_RETRANSMISSION = 120.0
 """Linux doubles the pause between two retransmissions of a TCP segment up to this many seconds."""
@@ -35,7 +36,7 @@ class Waits:
     def reported(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Records which ranks of one node are stalled. The next `tick` judges them, once for all nodes."""
         if job.state == "RUNNING":
-            limit = 0.0 if job.waits.silent_since else max(0.0, now - job.reconnected_by)
+            limit = 0.0 if job.waits.silent_since else max(0.0, now - job.network.reconnected_by)
             stalls = {member: [_at_most(limit, rank) for rank in ranks] for member, ranks in report.stalls.items()}
             job.waits.report(now, list(report.step), stalls)
         return []
@@ -58,7 +59,9 @@ class Waits:
         for job in map(self._cluster.jobs.__getitem__, self._cluster.jobs_on(node)):
             since = known.last_beat if known is not None else job.waits.silent_since.get(node)
             if since is not None:
-                job.reconnected_by = max(job.reconnected_by, now + min(now - since, LONGEST_RETRANSMISSION))
+                job.network.reconnected_by = max(
+                    job.network.reconnected_by, now + min(now - since, LONGEST_RETRANSMISSION)
+                )
                 # A host that was suspended may report its stalled ranks just before its first heartbeat.
                 job.waits.report(now, [slot.member for slot in job.slots], {})
 
@@ -74,7 +77,7 @@ class Waits:
             job.waits.forget_reports()
         if not job.waits.has_reports:
             return [*effects, *(self._cluster.notify_followers(job) if before else [])]
-        has_ended = job.finished | job.failed | job.discarded
+        has_ended = job.ranks.finished | job.ranks.failed | job.ranks.discarded
         slots = [slot for slot in job.slots if slot.member not in has_ended]
         found = job.waits.judge(now, slots, highest_step(job), host_timeout(now, job))
         if found is None or found.deadline.left > 0:

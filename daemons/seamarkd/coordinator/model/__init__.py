@@ -1,12 +1,9 @@
 """The coordinator's state, and the pure rules about it.
 
-The state is in ``cluster`` (all nodes and jobs), ``job``, ``incidents`` and ``accounts`` (for ``seamark report``). The
-rules say what a failure does to a job (``policy``), when restarts end (``restart_limits``, ``fault_causes``,
-``outages``, ``restore_errors``),
-which node and GPU a rank gets (``placement``, ``gpus``) and when (``queue``), which nodes a job leaves
-(``links``, ``quarantine``), which rank a hanging job waits for (``hang_analysis``), whether ranks run the same code
-(``job_code``), and which host has a node's name (``name_claims``). ``spares`` says which nodes are kept warm, and
-``pace`` which rank is slow. ``drill`` has the restart of ``--drill``, and ``checks`` the verdicts on resumes.
-``succession`` gives a new master's job the history of its run.
-``slot_index`` finds a job's slots. ``effects`` is what handlers return to the shell.
+``cluster`` has all nodes and jobs, and ``effects`` what handlers return to the shell. The rest is divided by subject:
+
+jobs       a job in memory, in the database and in its status
+failures   what a failure does to a job, and when restarts end
+nodes      which nodes and GPUs a job gets, waits for and leaves
+training   a job's checkpoints, verdicts and speed, and where its time goes
 """

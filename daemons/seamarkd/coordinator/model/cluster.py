@@ -33,15 +33,16 @@ from seamarkd.common.detectors import follows_from_peer, is_planned
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause, repeated_steps
-from seamarkd.coordinator.model.accounting import is_fault
-from seamarkd.coordinator.model.drill import with_stage
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse, persist
-from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
-from seamarkd.coordinator.model.job import Job, as_drill, slot_index, slots_by_node
-from seamarkd.coordinator.model.links import Link
-from seamarkd.coordinator.model.node_states import NO_FAULTS
-from seamarkd.coordinator.model.outcomes import decisions
-from seamarkd.coordinator.model.quarantine import Trial
+from seamarkd.coordinator.model.failures.drill import with_stage
+from seamarkd.coordinator.model.failures.interruptions import as_drill
+from seamarkd.coordinator.model.failures.outcomes import decisions
+from seamarkd.coordinator.model.jobs.job import Job, slot_index, slots_by_node
+from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
+from seamarkd.coordinator.model.nodes.links import Link
+from seamarkd.coordinator.model.nodes.node_states import NO_FAULTS
+from seamarkd.coordinator.model.nodes.quarantine import Trial
+from seamarkd.coordinator.model.training.accounting import is_fault
 from seamarkd.metrics.reading import Histogram
 
 FAULTS = tuple(kind for kind in get_args(get_type_hints(Cause)["kind"]) if kind not in NO_FAULTS)
@@ -239,7 +240,7 @@ class Cluster:
         These are the quarantined nodes and, if the job is running a trial, all nodes on trial, which would confound its
         result.
         """
-        has_trial = any(trial.job == job.submission for trial in self.trials.values())
+        has_trial = any(trial.job == job.origin.submission for trial in self.trials.values())
         return {*self.quarantined, *(self.trials if has_trial else ())}
 
     def free(self, now: float, job: Job) -> dict[str, int]:
@@ -261,10 +262,10 @@ class Cluster:
             for name in dict.fromkeys([*own, *others])
             if self.beats(now, name)
             and self.has_told(now, name)
-            and (not job.only_on or name in job.only_on)
+            and (not job.places.only_on or name in job.places.only_on)
             and not self.nodes[name].draining
             and (not self.nodes[name].unhealthy or name in self.quarantined)
-            and self.nodes[name].user == job.user
+            and self.nodes[name].user == job.origin.user
         }
         if not (avoided := self.avoided(job)):
             return found
@@ -312,7 +313,7 @@ class Cluster:
     def stop_leftovers(self, job: Job, node: str) -> list[Effect]:
         """Stops workers of a job that may still run on a node where it has no slot any more."""
         order = StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=True)
-        return self.to_node(node, replace(order, succeeded=job.outcome == "SUCCEEDED"))
+        return self.to_node(node, replace(order, succeeded=job.ending.outcome == "SUCCEEDED"))
 
     def roster(self, now: float, job: Job) -> Roster:
         """Builds the ``Roster`` message with the job's current members."""
@@ -323,21 +324,21 @@ class Cluster:
             policy=job.spec.policy,
             min_members=job.spec.min_ranks,
             slots=job.slots,
-            store=job.store,
-            master_addr=job.master_addr,
-            master_port=job.master_port,
+            store=job.tcp_store.address,
+            master_addr=job.tcp_store.master_addr,
+            master_port=job.tcp_store.master_port,
             base_iteration=job.iteration,
             join_timeout=job.spec.join_timeout,
             start_timeout=job.spec.start_timeout,
-            allowance=job.budget.remaining,
-            spec=with_stage(job.spec, job.drill, job.generation),
+            allowance=job.restart.budget.remaining,
+            spec=with_stage(job.spec, job.restart.drill, job.generation),
             running=job.state == "RUNNING",
-            state=job.state_text,
-            store_node=job.store_node,
-            submission=job.submission,
-            placement=job.placement,
-            gpus=job.gpus.copy(),
-            started_placement=job.started_placement,
+            state=job.script.state_text,
+            store_node=job.tcp_store.node,
+            submission=job.origin.submission,
+            placement=job.places.placement,
+            gpus=job.places.gpus.copy(),
+            started_placement=job.places.started_placement,
         )
 
     def roster_to_node(self, job: Job, node: str, roster: Roster) -> list[Effect]:
@@ -350,7 +351,7 @@ class Cluster:
         own = replace(
             roster,
             slots=index.by_node[node],
-            gpus={node: job.gpus[node]} if node in job.gpus else {},
+            gpus={node: job.places.gpus[node]} if node in job.places.gpus else {},
             world_size=len(job.slots),
             node_count=len(index.by_node),
         )
@@ -358,18 +359,18 @@ class Cluster:
 
     def update_nodes(self, now: float, job: Job) -> list[Effect]:
         """Sends the roster to the nodes. If the lighthouse has yet to acknowledge it, they get it after that."""
-        if job.roster_request:
+        if job.ranks.roster_request:
             return []
         roster = self.roster(now, job)
         return [effect for node in slots_by_node(job) for effect in self.roster_to_node(job, node, roster)]
 
     def announce(self, now: float, job: Job) -> list[Effect]:
         """Sends the roster to the lighthouse. The nodes get it afterwards, because they report to the lighthouse."""
-        job.roster_request = self.next_request()
+        job.ranks.roster_request = self.next_request()
         return self.announce_again(now, job)
 
     def announce_again(self, now: float, job: Job) -> list[Effect]:
         """Repeats the roster under the same request number, so that a late acknowledgement also counts."""
-        job.roster_due = now + ROSTER_RETRY
+        job.ranks.roster_due = now + ROSTER_RETRY
         # The newer fields are only for agents, and a lighthouse of release 0.1.0 would refuse them.
-        return [ToLighthouse(replace(self.roster(now, job).for_first_release(), request=job.roster_request))]
+        return [ToLighthouse(replace(self.roster(now, job).for_first_release(), request=job.ranks.roster_request))]

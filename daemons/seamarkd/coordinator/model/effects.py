@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from seamark.protocol.messages import Incident, Message, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import HostClock
-from seamarkd.coordinator.model.job import Job, JobRecord, record
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.record import JobRecord, record
 from seamarkd.coordinator.shards.records import SavedDataset, ShardChanges
 
 
@@ -79,7 +80,7 @@ def persist(job: Job, *, fresh: bool = False, kept: Iterable[SavedDataset] = ())
 
 def persist_and_answer(job: Job) -> list[Effect]:
     """Persists the job, and then sends the acknowledgements that have waited for that."""
-    answers, job.held_answers = job.held_answers, []
+    answers, job.ranks.held_answers = job.ranks.held_answers, []
     return [persist(job), *answers]
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from seamark.protocol.messages import FaultCost, JobTime, Report, ReportRequest
 from seamarkd.common.json_records import from_json
-from seamarkd.coordinator.model.accounting import midnight, next_midnight
+from seamarkd.coordinator.model.training.accounting import midnight, next_midnight
 from seamarkd.coordinator.storage.changes import Change, Sql
 from seamarkd.coordinator.storage.reader import DatabaseReader
 

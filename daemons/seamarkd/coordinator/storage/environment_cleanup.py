@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.storage.database_file import connect_immutable
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from seamark._base.files import fsync
 from seamark._base.shell import shell_word
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.backups import FILE_SUFFIXES, backup_paths, remove_unfinished
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name

@@ -17,7 +17,7 @@ from typing import Any
 
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.effects import CopyResult
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in, remove_incomplete, store
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError

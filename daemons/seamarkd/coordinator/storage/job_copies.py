@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from seamark._base.files import PRIVATE, fsync, write
 from seamarkd.common.json_records import to_json
-from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.storage import backups
 from seamarkd.coordinator.storage.changes import Change, Put, Sql, delete_run
 from seamarkd.coordinator.storage.database_file import is_seamarks

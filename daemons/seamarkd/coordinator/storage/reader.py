@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
 from seamarkd.common.json_records import from_json
 from seamarkd.common.older_releases import with_coded_causes
-from seamarkd.coordinator.model.incidents import KEPT
-from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.failures.incidents import KEPT
+from seamarkd.coordinator.model.jobs.record import JobRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun

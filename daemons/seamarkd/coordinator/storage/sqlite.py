@@ -20,8 +20,8 @@ import psutil
 
 from seamark._base.shell import shell_word
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage import backups, environment_cleanup, sqlite_changes
 from seamarkd.coordinator.storage.backup_schedule import BackupSchedule

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.changes import REPLACE_SHARD, Change, Delete, Put, PutShards, Sql
 from seamarkd.coordinator.storage.job_copies import JOB_TABLES, adoption_changes
 from seamarkd.coordinator.storage.schema import LATER_TABLES

@@ -16,7 +16,7 @@ from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import private
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import on_clock, over, without_environment
+from seamarkd.coordinator.model.jobs.record import on_clock, over, without_environment
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.changes import Change
 from seamarkd.coordinator.storage.sqlite import FREE_BYTES, Database

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.account_table import delete_oldest
 from seamarkd.coordinator.storage.backup_schedule import Backups

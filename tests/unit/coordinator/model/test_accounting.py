@@ -8,7 +8,7 @@ from typing import get_args
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from seamarkd.coordinator.model.accounting import Doing, TimeSheet, midnight, next_midnight
+from seamarkd.coordinator.model.training.accounting import Doing, TimeSheet, midnight, next_midnight
 
 DAY = 86_400.0
 NOON = midnight(1_790_000_000.0) + DAY / 2

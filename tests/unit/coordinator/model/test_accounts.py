@@ -28,8 +28,8 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import REBOOTED
 from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.accounts import LONGEST_GAP, OPEN, SINGLE_FAULTS
-from seamarkd.coordinator.model.job import record
+from seamarkd.coordinator.model.jobs.record import record
+from seamarkd.coordinator.model.training.accounts import LONGEST_GAP, OPEN, SINGLE_FAULTS
 from support.coordinator_bench import STORE, WORLD, Bench
 
 NOON = 1_790_000_000.0
@@ -410,7 +410,7 @@ def test_an_account_without_its_run_is_deleted(name: str) -> None:
     bench.stored = {OPEN + name: bench.stored[OPEN + "job"]}
     bench.send(StopJob(1, "job", "enough"))
     bench.all_stopped()
-    bench.job.submission = "another"
+    bench.job.origin.submission = "another"
     bench.restart_coordinator()
     bench.core.tick(bench.now)
     bench.store()
@@ -420,7 +420,7 @@ def test_an_account_without_its_run_is_deleted(name: str) -> None:
 @pytest.mark.parametrize(("submitter", "user"), [("ada", "ada"), ("", "login")])
 def test_time_is_charged_to_the_submitter_or_else_to_the_login_name(submitter: str, user: str) -> None:
     bench = Ledger(env={"USER": "login"})
-    bench.job.submitter = submitter
+    bench.job.origin.submitter = submitter
     bench.core.accounts._open_accounts.clear()
     bench.begin()
     bench.store()
@@ -457,7 +457,7 @@ def test_the_time_classes_add_up_for_any_history(seed: int) -> None:
             case 4 if bench.job.state in ("RESTARTING", "STOPPING"):
                 bench.all_stopped()
             case 5 if bench.job.state == "STARTING":
-                bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+                bench.send(StoreReady(bench.job.ranks.request, "job", "127.0.0.1", 20000, STORE))
                 bench.start_workers()
             case 6:
                 bench.store()

@@ -26,9 +26,9 @@ from seamarkd.common.json_records import from_json, to_json
 from seamarkd.config.slots import AMD_VARIABLES, CUDA_VARIABLE
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.effects import ToLighthouse
-from seamarkd.coordinator.model.gpus import CURE, choose, leaves_the_choice
-from seamarkd.coordinator.model.job import JobRecord, record
-from seamarkd.coordinator.model.job_status import status
+from seamarkd.coordinator.model.jobs.record import JobRecord, record
+from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.nodes.gpus import CURE, choose, leaves_the_choice
 from support import copied_jobs
 from support.job_specs import job_spec
 from support.restored_head import Head, sent
@@ -91,10 +91,10 @@ class Suite:
         spec = job_spec(name, nproc_per_node=ranks, **changes)
         self.core.handle(0.0, b"person", SubmitJob(1, spec, name), user)
         job = self.core.jobs[name]
-        effects = self.core.handle(0.0, b"", StoreReady(job.request, name, "h", 2, StoreAddress("h", 4, "s")))
+        effects = self.core.handle(0.0, b"", StoreReady(job.ranks.request, name, "h", 2, StoreAddress("h", 4, "s")))
         (announced,) = [effect.message for effect in effects if isinstance(effect, ToLighthouse)]
         assert announced == announced.for_first_release(), "a lighthouse of any release can read it"
-        rosters = sent(self.core.from_lighthouse(0.0, Acknowledged(job.roster_request)), Roster)
+        rosters = sent(self.core.from_lighthouse(0.0, Acknowledged(job.ranks.roster_request)), Roster)
         for slot in job.slots:
             self.core.handle(0.0, b"", WorkerStarted(0, name, 0, slot.member, slot.member, 9, 0.0, "", slot.node))
         return rosters
@@ -105,8 +105,8 @@ class Suite:
 
     def stopped(self, name: str) -> None:
         job = self.core.jobs[name]
-        for node in sorted(job.nodes_to_stop):
-            self.core.handle(0.0, node.encode(), WorkersStopped(job.request, name, job.generation))
+        for node in sorted(job.ranks.nodes_to_stop):
+            self.core.handle(0.0, node.encode(), WorkersStopped(job.ranks.request, name, job.generation))
 
     def gpus(self, name: str) -> str:
         """Node and GPU of each rank."""
@@ -169,7 +169,7 @@ def test_a_restart_of_all_ranks_keeps_the_gpus() -> None:
     suite.cancel("x")
     suite.core.handle(0.0, b"a", NodeLeft("y", "a"))
     suite.stopped("y")
-    suite.core.tick(suite.core.jobs["y"].restart_at)
+    suite.core.tick(suite.core.jobs["y"].restart.at)
     assert (suite.core.jobs["y"].state, suite.gpus("y")) == ("STARTING", "a2 a3")
 
 
@@ -205,7 +205,7 @@ def test_a_job_that_began_under_an_older_agent_keeps_the_first_gpus_of_the_host(
     suite.run("x", 2)
     suite.node("a", "1234")
     suite.run("y", 2)
-    assert suite.core.jobs["x"].gpus == {}
+    assert suite.core.jobs["x"].places.gpus == {}
     assert [suite.gpus(name) for name in "xy"] == ["a0 a1", "a2 a3"]
 
 
@@ -225,7 +225,7 @@ def test_a_restored_coordinator_learns_the_gpus_from_the_nodes() -> None:
     expected = [GpuUse("b", "6", "job", 1)]
     assert head.core.status(head.now, 1).gpus == expected, "no other job gets it while this one is undecided"
     head.pass_time()
-    assert head.core.jobs["job"].gpus == {"b": ["6"]}
+    assert head.core.jobs["job"].places.gpus == {"b": ["6"]}
     assert head.core.status(head.now, 1).gpus == expected
 
 

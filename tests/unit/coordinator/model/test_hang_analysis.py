@@ -6,7 +6,7 @@ import pytest
 
 from seamark._worker.hangs.callstack import StackFrame, collective, dumped_threads, in_users_code
 from seamark.protocol.messages import Joined, Whereabouts
-from seamarkd.coordinator.model.hang_analysis import MissedCollective, blocking_ranks, explain_hang
+from seamarkd.coordinator.model.failures.hang_analysis import MissedCollective, blocking_ranks, explain_hang
 
 
 def rank(number: int, waits_in: str = "", **last: int | None) -> Whereabouts:

@@ -29,7 +29,7 @@ from seamarkd.cli.show.history import History
 from seamarkd.cli.show.why_output import show_incidents
 from seamarkd.common.detectors import NEVER_HEARD, NO_RANK_WORKS, UNKNOWN
 from seamarkd.common.timeline import cost, segments, total
-from seamarkd.coordinator.model.incidents import IncidentLog
+from seamarkd.coordinator.model.failures.incidents import IncidentLog
 
 MEMBERS = [Member(f"j/{rank}", f"i{rank}", rank, "n", rank) for rank in range(3)]
 

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from seamark.protocol.messages import Cause
-from seamarkd.coordinator.model.links import (
+from seamarkd.coordinator.model.nodes.links import (
     ALL_PAIRS,
     connected,
     explained,
@@ -18,7 +18,7 @@ from seamarkd.coordinator.model.links import (
     proven,
     unreachable,
 )
-from seamarkd.coordinator.model.placement import fill, place, waits_for
+from seamarkd.coordinator.model.nodes.placement import fill, place, waits_for
 from support.job_specs import job_spec
 
 

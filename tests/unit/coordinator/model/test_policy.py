@@ -8,7 +8,7 @@ from typing import Any, get_args
 import pytest
 
 from seamark.protocol.messages import Policy
-from seamarkd.coordinator.model.policy import JobHealth, PolicyEvent, Verdict, decide
+from seamarkd.coordinator.model.failures.policy import JobHealth, PolicyEvent, Verdict, decide
 
 LEAST = 2
 

@@ -16,7 +16,7 @@ from seamark.protocol.messages import (
     WorkerExited,
 )
 from seamarkd.common.hardware_signs import calls_for_checks, sign_in_cause, sign_in_exit
-from seamarkd.coordinator.model.quarantine import (
+from seamarkd.coordinator.model.nodes.quarantine import (
     KEPT_FOR,
     Case,
     Sign,

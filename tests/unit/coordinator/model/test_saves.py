@@ -6,8 +6,8 @@ import pytest
 
 from seamark.protocol.messages import SaveReport
 from seamarkd.common.last_lines import for_older_commands
-from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
-from seamarkd.coordinator.model.saves import (
+from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
+from seamarkd.coordinator.model.training.saves import (
     DIRECTORIES_KEPT,
     OUTAGES_NOTED,
     Disks,

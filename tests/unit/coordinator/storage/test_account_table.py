@@ -12,8 +12,8 @@ import pytest
 
 from seamark.protocol.messages import FaultCost, JobTime, ReportRequest
 from seamarkd.common.json_records import to_json
-from seamarkd.coordinator.model.accounting import midnight
-from seamarkd.coordinator.model.accounts import OPEN
+from seamarkd.coordinator.model.training.accounting import midnight
+from seamarkd.coordinator.model.training.accounts import OPEN
 from seamarkd.coordinator.storage import account_table
 from seamarkd.coordinator.storage.account_table import YEAR, page
 from seamarkd.coordinator.storage.reader import open_read_only

@@ -59,9 +59,9 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.coordinator import database_queries
 from seamarkd.coordinator.commit_queue import MAX_ANSWERS, shorten
-from seamarkd.coordinator.model.accounts import OPEN
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import NotifyFollowers, ToLighthouse
+from seamarkd.coordinator.model.training.accounts import OPEN
 from seamarkd.coordinator.shards.records import SavedShards, ShardChanges
 from seamarkd.coordinator.shell import SHORTEN_FROM, CoordinatorShell
 from seamarkd.coordinator.storage.sqlite import Database
@@ -159,7 +159,7 @@ class Bench:
         await self.ask(self.user, SubmitJob(1, job_spec(), "once"), JobStatus)
         job = self.shell.core.jobs["job"]
         store = StoreAddress("127.0.0.1", 20002, "s0")
-        self.node.send_multipart(encode(StoreReady(job.request, "job", "127.0.0.1", 20000, store)))
+        self.node.send_multipart(encode(StoreReady(job.ranks.request, "job", "127.0.0.1", 20000, store)))
         await until(lambda: job.generation == 0, "the job to run")
         await self.ask(self.node, WorkerStarted(7, "job", 0, "job/0", "w", 100, 0.0, "", "n"), Acknowledged, request=7)
         await self.shards(OpenShards, 1, spec=Dataset("d", 8, 1))
@@ -341,7 +341,7 @@ async def _overtaken(home: Path) -> None:
         first = asyncio.create_task(shell._save_accounts(all_jobs=True))
         await until(lambda: not fails.is_set(), "the first save")
         core.handle(time.monotonic(), b"", StopJob(5, "job", "enough"))
-        core.handle(time.monotonic(), core.nodes["n"].route, WorkersStopped(core.jobs["job"].request, "job", 0))
+        core.handle(time.monotonic(), core.nodes["n"].route, WorkersStopped(core.jobs["job"].ranks.request, "job", 0))
         assert core.jobs["job"].state == "CANCELLED"
         second = asyncio.create_task(shell._save_accounts())
         await asyncio.sleep(0)
@@ -367,7 +367,7 @@ async def _ended(home: Path) -> None:
         assert (await bench.shards(FailShard, 4, **fail)).kind == "recorded"
         await bench.ask(bench.user, StopJob(5, "job", "enough"), JobStatus, request=5)
         job = bench.shell.core.jobs["job"]
-        bench.node.send_multipart(encode(WorkersStopped(job.request, "job", 0)))
+        bench.node.send_multipart(encode(WorkersStopped(job.ranks.request, "job", 0)))
         await bench.hear(bench.user, JobStatus, state="CANCELLED")
         before = [await _known(bench), *(await _decided(bench))]
     async with served(home) as bench:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage import environment_cleanup, sqlite
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
 from seamarkd.coordinator.storage.sqlite import Database

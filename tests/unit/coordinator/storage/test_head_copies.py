@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.backup_schedule import HeadCopier
 from seamarkd.coordinator.storage.head_copies import copies_in, own_name, write
 from seamarkd.coordinator.storage.sqlite import Database

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from seamark.protocol.messages import Dataset
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.head_restore import epoch_of_restore, restore
 from seamarkd.coordinator.storage.job_copies import store

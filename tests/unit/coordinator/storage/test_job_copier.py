@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import StoreAddress
 from seamarkd.coordinator.model.effects import CopyResult, Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.job_copier import JobCopier
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in
 from support.coordinator_stores import OpenStore

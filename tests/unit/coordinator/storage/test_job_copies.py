@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Dataset, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.job_copies import (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.coordinator.storage.sqlite import Database

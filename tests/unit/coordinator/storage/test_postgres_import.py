@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import ShardAnswer
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.ledger import ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
 from seamarkd.coordinator.shards.resume import count_done, resumed_datasets

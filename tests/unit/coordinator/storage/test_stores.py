@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from seamark.protocol.messages import Dataset, ShardAnswer
 from seamarkd.coordinator.commit_queue import merge_changes
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
-from seamarkd.coordinator.model.incidents import KEPT
-from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.model.failures.incidents import KEPT
+from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
 from seamarkd.coordinator.shards.resume import reopened

@@ -13,16 +13,12 @@ from contextlib import closing
 from pathlib import Path
 
 from seamarkd.config.directories import private
-from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.backup_schedule import Backups
 from seamarkd.coordinator.storage.changes import Change
 from seamarkd.coordinator.storage.database_file import connect_immutable
 from seamarkd.coordinator.storage.job_copies import JOB_TABLES, adoption_changes
-from seamarkd.coordinator.storage.postgres.changes import (
-    Statement,
-    insert,
-    statements,
-)
+from seamarkd.coordinator.storage.postgres.changes import Statement, insert, statements
 from seamarkd.coordinator.storage.postgres.connection import PostgresConnection
 from seamarkd.coordinator.storage.postgres.reader import PostgresReader
 from seamarkd.coordinator.storage.store import Store

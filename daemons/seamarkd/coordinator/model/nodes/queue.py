@@ -7,13 +7,13 @@ job that needs more nodes than there are holds none, so it does not stop the oth
 from __future__ import annotations
 
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.placement import place
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.nodes.placement import place
 
 
 def in_order(cluster: Cluster) -> list[Job]:
     """All jobs, the oldest first."""
-    return sorted(cluster.jobs.values(), key=lambda job: job.submitted_at)
+    return sorted(cluster.jobs.values(), key=lambda job: job.origin.submitted_at)
 
 
 def free_in_turn(cluster: Cluster, now: float, job: Job, free: dict[str, int]) -> tuple[dict[str, int], list[str]]:

@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from seamark.protocol.messages import Failure, Incident, NodeEvent
 from seamarkd.common.detectors import follows_from_peer, is_bad_step
-from seamarkd.coordinator.model.quarantine import Sign, Trial
-from seamarkd.coordinator.model.script_errors import is_script_error
+from seamarkd.coordinator.model.failures.script_errors import is_script_error
+from seamarkd.coordinator.model.nodes.quarantine import Sign, Trial
 
 ABSENT = frozenset({"lost", "left"})
 LEAVING = frozenset({"draining", "drained"})

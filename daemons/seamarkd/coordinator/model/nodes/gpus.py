@@ -15,7 +15,7 @@ from seamark.protocol.messages import GpuUse, JobSpec, NodeGpus, Slot
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.slots import NVIDIA_VARIABLES, is_gpu_name, named_gpus
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.jobs.job import Job
 
 CURE = "if a job needs no GPU, run it with an empty CUDA_VISIBLE_DEVICES; see also agent.slots (docs/operate/hosts.md)"
 
@@ -77,13 +77,13 @@ class GpuUses:
 
     def __init__(self, cluster: Cluster, nodes: Collection[str] | None = None) -> None:
         living = [job for job in cluster.jobs.values() if job.state not in ENDED]
-        self._is_shared = any(job.user for job in living) or any(node.user for node in cluster.nodes.values())
+        self._is_shared = any(job.origin.user for job in living) or any(node.user for node in cluster.nodes.values())
         self.all = [use for uses in cluster.reserved_gpus.values() for use in uses]
         for job in living:
             slots = (
                 job.slots if nodes is None or self._is_shared else [slot for slot in job.slots if slot.node in nodes]
             )
-            self.all += uses_of(cluster, job.spec, slots, job.gpus) if slots else ()
+            self.all += uses_of(cluster, job.spec, slots, job.places.gpus) if slots else ()
         self._jobs: dict[Place, list[str]] = defaultdict(list)
         for use in self.all:
             self._jobs[self._place(use.node, use.gpu)].append(use.job)
@@ -113,7 +113,7 @@ def gpus_for(cluster: Cluster, job: Job, name: str, uses: GpuUses) -> list[str] 
     if node is None or not leaves_the_choice(job.spec.env, node):
         return None
     ranks = {gpu: sum(other != job.spec.name for other in uses.jobs(name, gpu)) for gpu in node.names}
-    return choose(node.names, job.spec.nproc_per_node, ranks, job.gpus.get(name, []))
+    return choose(node.names, job.spec.nproc_per_node, ranks, job.places.gpus.get(name, []))
 
 
 def assign(cluster: Cluster, job: Job, nodes: Collection[str]) -> None:
@@ -121,16 +121,16 @@ def assign(cluster: Cluster, job: Job, nodes: Collection[str]) -> None:
     uses = GpuUses(cluster, nodes)
     for name in nodes:
         chosen = gpus_for(cluster, job, name, uses)
-        job.gpus.pop(name, None)
+        job.places.gpus.pop(name, None)
         if chosen is not None:
-            job.gpus[name] = chosen
-    job.shared_gpus = GpuUses(cluster, {slot.node for slot in job.slots}).sharing().get(job.spec.name, "")
+            job.places.gpus[name] = chosen
+    job.texts.shared_gpus = GpuUses(cluster, {slot.node for slot in job.slots}).sharing().get(job.spec.name, "")
 
 
 def note_sharing(cluster: Cluster) -> list[Job]:
     """Notes in each job which GPUs it shares now, and returns the jobs for which that has changed."""
     sharing = GpuUses(cluster).sharing()
-    changed = [job for name, job in cluster.jobs.items() if job.shared_gpus != sharing.get(name, "")]
+    changed = [job for name, job in cluster.jobs.items() if job.texts.shared_gpus != sharing.get(name, "")]
     for job in changed:
-        job.shared_gpus = sharing.get(job.spec.name, "")
+        job.texts.shared_gpus = sharing.get(job.spec.name, "")
     return changed

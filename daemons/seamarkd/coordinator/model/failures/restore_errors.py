@@ -20,8 +20,8 @@ from seamark._base.shell import shell_command
 from seamark._base.shortening import RUN_WITH
 from seamark.protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
 from seamarkd.common.last_lines import LESS_MEMORY
-from seamarkd.coordinator.model.saves import GOES_ON
-from seamarkd.coordinator.model.script_errors import comes_again
+from seamarkd.coordinator.model.failures.script_errors import comes_again
+from seamarkd.coordinator.model.training.saves import GOES_ON
 
 KEPT = 16
 _DETAILS = re.compile(r"0x[0-9a-f]+|\d+|'[^']*'")

@@ -30,7 +30,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import CUT_OFF, FOUND_LATE, UNKNOWN, follows_from_peer, hangs_with_its_job
 from seamarkd.common.timeline import MOMENTS
 from seamarkd.common.worker_exits import exit_cause
-from seamarkd.coordinator.model.hang_analysis import blocking_ranks, explain_hang
+from seamarkd.coordinator.model.failures.hang_analysis import blocking_ranks, explain_hang
 
 KEPT = 1_000
 """Maximum number of incidents kept in memory per job. Incident numbers keep increasing."""

@@ -12,7 +12,7 @@ from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
 from seamark.protocol.messages import JobSpec, PrepareJob, Slot
 from seamarkd.common.counts import counted
 from seamarkd.config.directories import MAX_JOB_NAME
-from seamarkd.coordinator.model.links import Link, connected, explained
+from seamarkd.coordinator.model.nodes.links import Link, connected, explained
 
 SLOT_BYTES = 130
 """Size of one rank's slot in a roster: with the name of its node, without the name of the job."""

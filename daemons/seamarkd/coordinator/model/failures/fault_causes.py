@@ -11,9 +11,10 @@ from seamark.protocol.messages import NOT_THE_HOST, Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job, is_own
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
-from seamarkd.coordinator.model.job import Job, has_progressed, run_of, slots_by_node
-from seamarkd.coordinator.model.restart_limits import Fault, Kind
-from seamarkd.coordinator.model.script_errors import comes_again
+from seamarkd.coordinator.model.failures.restart_limits import Fault, Kind
+from seamarkd.coordinator.model.failures.script_errors import comes_again
+from seamarkd.coordinator.model.jobs.job import Job, run_of, slots_by_node
+from seamarkd.coordinator.model.jobs.progress import has_progressed
 
 PLACES_NAMED = 3
 LINES_SHOWN = 20
@@ -26,21 +27,21 @@ _DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
 def count_fault(now: float, job: Job) -> None:
     """Counts the latest incident, which is complete, if the job is to blame for it."""
     incident = job.incidents.incidents[-1]
-    kind = kind_of(incident, shows_progress=job.tracked or not job.progress.shows_nothing)
-    if kind is None or job.spec.independent or job.limits_itself:
+    kind = kind_of(incident, shows_progress=job.script.tracked or not job.restart.progress.shows_nothing)
+    if kind is None or job.spec.independent or job.script.limits_itself:
         return
-    if job.state != "RUNNING" and job.progress.verdict(now, job.generation) != "go-on":
+    if job.state != "RUNNING" and job.restart.progress.verdict(now, job.generation) != "go-on":
         return  # the processes go on failing until they are stopped
     run = run_of(job, incident.iteration)
-    if job.shards is not None and job.progress.is_higher("shards", job.shards.progress_count):
-        job.progress.saved(run)
-    is_bad_batch = kind == "own" and incident.iteration == job.bad_batch_in >= 0
-    job.progress.failed(Fault(run, now, "outage" if is_bad_batch else kind, incident.number))
+    if job.shards is not None and job.restart.progress.is_higher("shards", job.shards.progress_count):
+        job.restart.progress.saved(run)
+    is_bad_batch = kind == "own" and incident.iteration == job.restart.bad_batch_in >= 0
+    job.restart.progress.failed(Fault(run, now, "outage" if is_bad_batch else kind, incident.number))
 
 
 def first_cause(job: Job) -> tuple[str, list[str]]:
     """Returns a description and the log lines of the first fault since the job last made progress; empty if none."""
-    if not job.progress.faults:
+    if not job.restart.progress.faults:
         return "", []
     incident = _first_incident(job)
     host = host_at_start(job, _raised_on(incident)) if len(slots_by_node(job)) > 1 else ""
@@ -48,7 +49,7 @@ def first_cause(job: Job) -> tuple[str, list[str]]:
 
 
 def _first_incident(job: Job) -> Incident:
-    faults = job.progress.faults
+    faults = job.restart.progress.faults
     # A fault that comes again says more than a kill that came before it.
     return job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
 
@@ -60,8 +61,8 @@ def host_at_start(job: Job, node: str) -> str:
 
 def no_further(job: Job) -> str:
     """Returns the result of a job that fails for lack of progress, and sets its log tail to that of the first cause."""
-    cause, job.log_tail = first_cause(job)
-    faults = job.progress.faults
+    cause, job.ending.log_tail = first_cause(job)
+    faults = job.restart.progress.faults
     also = ", also in new processes" if faults[0].run.generation < job.generation else ""
     hangs = hangs_with_its_job(_root(_first_incident(job)))
     cure = f"; if a line is only slow, {MORE_TIME}" if hangs else ""
@@ -70,7 +71,7 @@ def no_further(job: Job) -> str:
 
 def with_findings(job: Job, result: str) -> str:
     """Returns ``result``, extended by the note that a fault followed its rank to another host, if there is one."""
-    return "; ".join([result, *[note.text for note in job.coded_notes if note.code == NOT_THE_HOST][:1]])
+    return "; ".join([result, *[note.text for note in job.texts.coded_notes if note.code == NOT_THE_HOST][:1]])
 
 
 def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:

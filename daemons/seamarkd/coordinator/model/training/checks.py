@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import DIFFERS, NOT_CHECKED, OUTCOMES, CheckSummary, ResumeCheck, ResumeVerdict, StepLoss
-from seamarkd.coordinator.model.notes import LONGEST_NOTE
+from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE
 
 CHECKS_KEPT = 20
 """The number of latest verdicts that a job keeps. It also keeps its first difference."""

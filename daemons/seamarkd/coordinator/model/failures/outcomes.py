@@ -28,7 +28,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.common.outcomes import after_quorum, lost_members
-from seamarkd.coordinator.model.job import Job, slot_of
+from seamarkd.coordinator.model.jobs.job import Job, slot_of
 
 CONSEQUENCES_WITHIN = 5.0
 """Seconds within which further failures belong to an incident, if the job goes on without a quorum or a restart."""
@@ -52,13 +52,13 @@ def at_restart(job: Job) -> Iterator[tuple[Incident, str]]:
 
 def _culprit(job: Job, undecided: list[Incident]) -> Incident | None:
     """Returns the incident that has ended a failed job, unless the job has one already."""
-    if job.state not in FAILED_STATES or job.end_code == RANKS_FINISHED or job.incidents.outcomes[ENDED_THE_JOB]:
+    if job.state not in FAILED_STATES or job.ending.code == RANKS_FINISHED or job.incidents.outcomes[ENDED_THE_JOB]:
         return None
     return next(iter(undecided), None)
 
 
 def _outcome(job: Job, incident: Incident, date: float) -> str:
-    has_finished = job.end_code == RANKS_FINISHED
+    has_finished = job.ending.code == RANKS_FINISHED
     is_recent = date - job.incident_dates.get(incident.number, 0.0) < CONSEQUENCES_WITHIN
     if job.state in ("STARTING", "RUNNING") or has_finished:
         if incident.next_iteration >= 0:
@@ -70,7 +70,7 @@ def _outcome(job: Job, incident: Incident, date: float) -> str:
             return REPLACED
     if job.state in ENDED:
         return CONTINUED_WITHOUT if has_finished and lost_members(incident) else OVERTAKEN
-    awaits_quorum = not incident.closed and (job.wrapped or job.was_wrapped)
+    awaits_quorum = not incident.closed and (job.script.wrapped or job.script.was_wrapped)
     if job.state != "RUNNING" or awaits_quorum or is_recent:
         return UNDECIDED
     if _is_left_behind(job, incident):
@@ -82,7 +82,7 @@ def _outcome(job: Job, incident: Incident, date: float) -> str:
 def _has_judged(job: Job, incident: Incident, *, is_recent: bool) -> bool:
     """Whether the policy was asked about each loss of an incident, or no report of an exit is to be expected."""
     for failure in incident.failures:
-        if failure.kind != "lost" or failure.cause.kind == "node" or failure.incarnation in job.exited:
+        if failure.kind != "lost" or failure.cause.kind == "node" or failure.incarnation in job.ranks.exited:
             continue
         process = job.processes.get(failure.member)
         if is_recent or (process is not None and process.alive and process.incarnation == failure.incarnation):
@@ -103,6 +103,9 @@ def _is_replaced(job: Job, incident: Incident) -> bool:
 def _is_left_behind(job: Job, incident: Incident) -> bool:
     """Whether the coordinator has given up one of the lost ranks of an incident."""
     return any(
-        member in job.failed or member in job.discarded or member in job.finished or slot_of(job, member) is None
+        member in job.ranks.failed
+        or member in job.ranks.discarded
+        or member in job.ranks.finished
+        or slot_of(job, member) is None
         for member in lost_members(incident)
     )

@@ -22,8 +22,8 @@ from seamarkd.common.detectors import QUARANTINE, bad_step_in, is_bad_step, is_p
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import pause, repeated_steps, restored_step, state_sources
 from seamarkd.common.worker_exits import signal_name
-from seamarkd.coordinator.model.job import Job
-from seamarkd.coordinator.model.script_errors import is_script_error
+from seamarkd.coordinator.model.failures.script_errors import is_script_error
+from seamarkd.coordinator.model.jobs.job import Job
 
 Doing: TypeAlias = Literal[
     "queued", "productive", "starting", "checkpointing", "repeating", "recovering", "waiting", "unclear", "blocked"
@@ -224,7 +224,7 @@ def is_fault(incident: Incident) -> bool:
 
 def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
     """Returns ``fault`` updated with its incident's current root cause, which a late report may still change."""
-    host = root.node or (job.store_node if root.cause.kind == "store" else "")
+    host = root.node or (job.tcp_store.node if root.cause.kind == "store" else "")
     cause, text = (shortened(words, LONGEST_TEXT) for words in (cause_word(root.cause), first_line(root.cause.text)))
     fault = replace(fault, is_planned=is_planned(root))
     if is_bad_step(root.cause):

@@ -6,17 +6,9 @@ the first report that contains it, so the hosts' clocks don't matter.
 
 from __future__ import annotations
 
-from seamark.protocol.messages import (
-    IN_MEMORY,
-    ON_DISK,
-    ON_OTHER_HOST,
-    PLACES,
-    KeptStep,
-    Protection,
-    SnapshotReport,
-)
-from seamarkd.coordinator.model.pace import Curve
-from seamarkd.coordinator.model.saves import Disk
+from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, PLACES, KeptStep, Protection, SnapshotReport
+from seamarkd.coordinator.model.training.pace import Curve
+from seamarkd.coordinator.model.training.saves import Disk
 
 STILL_AFTER = 30.0
 """Seconds without a step after which a job counts as stalled. The shortest default hang timeout is twice as long."""

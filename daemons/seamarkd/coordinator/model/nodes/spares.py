@@ -12,8 +12,8 @@ from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
 from seamarkd.common.counts import counted
-from seamarkd.coordinator.model.job import Job, dataset_status, slots_by_node
-from seamarkd.coordinator.model.links import Link, connected
+from seamarkd.coordinator.model.jobs.job import Job, dataset_status, slots_by_node
+from seamarkd.coordinator.model.nodes.links import Link, connected
 
 MOST_NODES = 8
 """Maximum number of warm spare nodes per job."""
@@ -33,10 +33,10 @@ def wanted(spec: JobSpec, leaving: int = 0) -> int:
 
 def warm_first(job: Job, free: Mapping[str, int]) -> dict[str, int]:
     """The free slots in the order in which the job takes them: its own nodes, warm ones, and then the others."""
-    if not job.warm and not job.warm_failures:
+    if not job.spares.warm and not job.spares.failures:
         return dict(free)
-    warm = sorted(job.warm, key=lambda node: job.warm[node] != "ready")
-    others = sorted(free, key=lambda node: node in job.warm_failures)
+    warm = sorted(job.spares.warm, key=lambda node: job.spares.warm[node] != "ready")
+    others = sorted(free, key=lambda node: node in job.spares.failures)
     return {node: free[node] for node in (*slots_by_node(job), *warm, *others) if node in free}
 
 
@@ -76,8 +76,8 @@ def can_wait(job: Job, leaving: int) -> bool:
 
 def must_wait(job: Job, leaving: int) -> bool:
     """Whether ranks on ``leaving`` draining nodes keep running because their replacements are still warming up."""
-    ready = sum(state == "ready" for state in job.warm.values())
-    return can_wait(job, leaving) and ready < min(leaving, len(job.warm))
+    ready = sum(state == "ready" for state in job.spares.warm.values())
+    return can_wait(job, leaving) and ready < min(leaving, len(job.spares.warm))
 
 
 def outlook(job: Job, node: str, destination: str, others: int) -> str:
@@ -98,7 +98,7 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
         return f"{who} {'end' if several else 'ends'}, and {fewer} (--restart-policy min-healthy)"
     if destination:
         moves = f"{who} {'move' if several else 'moves'} to {destination}"
-        if job.warm.get(destination, "ready") != "ready" and can_wait(job, len(slots_by_node(job)) - others):
+        if job.spares.warm.get(destination, "ready") != "ready" and can_wait(job, len(slots_by_node(job)) - others):
             return f"{moves} once that node has imported the job's modules; the job trains until then"
         return moves
     nowhere = f"{who} {'have' if several else 'has'} nowhere to go, because no other node has {slots}"

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from seamark.protocol.messages import ALL_RESTARTED, OVERTAKEN, RANKS, UNDECIDED, Cause, Failure, Incident, RunHistory
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN
 from seamarkd.common.older_releases import with_outcomes
-from seamarkd.coordinator.model.checks import JobChecks
-from seamarkd.coordinator.model.incidents import KEPT, IncidentLog
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.failures.incidents import KEPT, IncidentLog
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.training.checks import JobChecks
 
 
 def inherit(job: Job, history: RunHistory, master: str, unix_offset: float) -> bool:

@@ -11,8 +11,8 @@ from seamark.protocol import cause_codes
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
 from seamarkd.common.worker_exits import exit_cause
-from seamarkd.coordinator.model.incidents import RECENT
-from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.failures.incidents import RECENT
+from seamarkd.coordinator.model.jobs.job import Job
 
 FORGOTTEN = "all workers are restarted; the previous coordinator did not record the cause"
 UNPUBLISHED = "the ranks have restarted in process; the lighthouse exited before it reported the cause"
@@ -23,7 +23,7 @@ def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = Fals
 
     If no rank has failed, the job's ``sentence`` gives the reason.
     """
-    slot = next((slot for slot in job.slots if slot.member in job.failed), None)
+    slot = next((slot for slot in job.slots if slot.member in job.ranks.failed), None)
     if slot is None:
         return of_whole_job(now, job, sentence)
     # A coordinator that has started after the end of a process knows only the report of that end.
@@ -81,3 +81,23 @@ def _of_exit(now: float, job: Job, exited: WorkerExited) -> Failure:
     cause = Cause(kind="hang", text=exited.hang, code=cause_codes.OTHER) if exited.hang else cause
     who = exited.member, exited.incarnation, int(exited.member.rpartition("/")[2]), exited.node
     return Failure("lost", *who, job.iteration, cause, -1.0, now, now, COORDINATOR)
+
+
+def is_in_drill(job: Job) -> bool:
+    """Whether the drill ends the job's current workers."""
+    return job.restart.drill is not None and job.restart.drill.generation == job.generation
+
+
+def as_drill(job: Job, failure: Failure) -> Failure:
+    """Returns the drill in place of the exit of a worker that it has ended, and any other failure unchanged.
+
+    The peers of the killed rank may exit with any error, or crash.
+    """
+    drill = job.restart.drill
+    if drill is None or drill.generation is None or failure.cause.kind not in ("exit", "signal"):
+        return failure
+    # The lighthouse's event may be slower than the restart.
+    if failure.incarnation == drill.incarnation or job.incidents.has_exited(failure.incarnation, drill.generation):
+        return drill.in_place_of(failure)
+    process = job.processes.get(failure.member) if is_in_drill(job) else None
+    return drill.in_place_of(failure) if process is not None and process.incarnation == failure.incarnation else failure

@@ -31,7 +31,8 @@ from seamarkd.common.detectors import is_planned
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.common.timeline import repeated_steps
-from seamarkd.coordinator.model.accounting import (
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.training.accounting import (
     LONGEST_SILENCE,
     Day,
     Doing,
@@ -41,7 +42,6 @@ from seamarkd.coordinator.model.accounting import (
     described,
     with_outcome,
 )
-from seamarkd.coordinator.model.job import Job
 
 log = logging.getLogger(__name__)
 
@@ -176,8 +176,8 @@ class Accounts:
             account = self._open(now, job)
             if account is None:
                 return
-        if job.trainings and job.last_step_date > account.last_step_date:
-            account.last_step, account.last_step_date = job.last_step, job.last_step_date
+        if job.saves.trainings and job.steps.last_date > account.last_step_date:
+            account.last_step, account.last_step_date = job.steps.last, job.steps.last_date
             self._stepped.add(account.job)
         if isinstance(message, JobProgress) and _changes_nothing(now, account, message):
             return
@@ -220,10 +220,10 @@ class Accounts:
 
     def _first_step(self, job: Job, account: JobAccount, iteration: int, repeated: int) -> None:
         """Ends the start or recovery period when a rank completes its first step."""
-        unanswered = job.incidents.unanswered if job.wrapped else -2
+        unanswered = job.incidents.unanswered if job.script.wrapped else -2
         if iteration <= unanswered or iteration < job.iteration:
             return  # of an iteration that a fault has ended
-        if job.tracked and not (job.wrapped or job.spec.independent) and job.incidents.unanswered > -2:
+        if job.script.tracked and not (job.script.wrapped or job.spec.independent) and job.incidents.unanswered > -2:
             return  # of processes that a fault has ended
         account.step_iteration = max(account.step_iteration, iteration)
         account.standstill = None
@@ -274,7 +274,7 @@ class Accounts:
             if passed > 0 and account.steps and not account.interrupted:
                 account.pace = passed / made if not account.pace else 0.8 * account.pace + 0.2 * passed / made
             account.steps, account.paced_at = steps, now
-            if job.state == "RUNNING" and (not job.wrapped or now - job.iteration_started_at > STALE):
+            if job.state == "RUNNING" and (not job.script.wrapped or now - job.restart.iteration_started_at > STALE):
                 self._first_step(job, account, job.iteration, -1)
 
     def _saved(self, job: Job, account: JobAccount, member: str, seconds: float) -> None:
@@ -314,7 +314,7 @@ class Accounts:
             return
         account.incidents = incident.number
         key = self._record(now, job, account, incident)
-        if job.spec.independent and not job.wrapped:
+        if job.spec.independent and not job.script.wrapped:
             self._charge(account)
             account.charged = key
             account.apart[root.member] = root.incarnation
@@ -379,7 +379,7 @@ class Accounts:
         account.charged = fault
         if not account.interrupted:
             account.repeated = max(0, account.steps - account.saved_steps) if account.checkpoint else -1
-            since_step = now - job.last_step_at if job.last_step_at > 0 else 0.0
+            since_step = now - job.steps.last_at if job.steps.last_at > 0 else 0.0
             account.standstill = Standstill(now, account.sheet.last_productive, since_step)
         account.interrupted = True
         account.sheet.to_repeat = 0.0
@@ -416,10 +416,12 @@ class Accounts:
             return None
         else:
             env = job.spec.env
-            user = shortened(job.user or job.submitter or env.get("USER") or env.get("LOGNAME") or "", 200)
+            user = shortened(
+                job.origin.user or job.origin.submitter or env.get("USER") or env.get("LOGNAME") or "", 200
+            )
             # Accounts of a job that runs already begin now: an older release has started it, or its account was lost.
             is_new = job.generation < 0 or (job.generation == 0 and job.state == "STARTING")
-            waited = now - job.submitted_at if is_new else 0.0
+            waited = now - job.origin.submitted_at if is_new else 0.0
             account = JobAccount(
                 name, user, _run(job), TimeSheet(now - waited, unix - waited), incidents=job.incidents.count
             )
@@ -439,16 +441,16 @@ class Accounts:
             fault = self._record(sheet.at, job, account, incident)
         if job.state in ENDED:
             # It ended before the last coordinator did.
-            now = job.ended_at if same_clock and sheet.at <= job.ended_at <= now else sheet.at
-        if account.last_step_date > job.last_step_date:
-            job.last_step, job.last_step_date = account.last_step, account.last_step_date
+            now = job.ending.at if same_clock and sheet.at <= job.ending.at <= now else sheet.at
+        if account.last_step_date > job.steps.last_date:
+            job.steps.last, job.steps.last_date = account.last_step, account.last_step_date
         account.outage = Outage(sheet.at, now + LONGEST_SILENCE, sheet.at) if "productive" in sheet.doing else None
         account.standstill = None
         sheet.advance(now, now + self.unix_offset)
         account.steps, account.paced_at = 0, now  # the pace is measured from the next report on
         if job.state in ENDED:
             sheet.change({})
-        elif fault and (job.state != "RUNNING" or (job.wrapped and job.incidents.unanswered > -2)):
+        elif fault and (job.state != "RUNNING" or (job.script.wrapped and job.incidents.unanswered > -2)):
             self._interrupt(now, job, account, fault)
 
     def _close(self, account: JobAccount) -> None:
@@ -554,7 +556,7 @@ def _changes_nothing(now: float, account: JobAccount, report: JobProgress) -> bo
 
 def doing(job: Job, account: JobAccount) -> dict[Doing, int]:
     """Returns how many of the job's ranks are currently in each activity."""
-    width = max(1, job.most_ranks, len(job.slots))
+    width = max(1, job.places.most_ranks, len(job.slots))
     stands: Doing = "blocked" if account.charged else "waiting"
     if job.state == "PENDING":
         return {stands: width} if account.began else {"queued": 1}
@@ -562,11 +564,13 @@ def doing(job: Job, account: JobAccount) -> dict[Doing, int]:
         return {"waiting": width}
     if job.state != "RUNNING":
         return {"recovering" if account.interrupted else "starting": width}
-    if len(job.slots) < job.spec.min_ranks and not job.finished:
+    if len(job.slots) < job.spec.min_ranks and not job.ranks.finished:
         return {stands: width}
-    idle = min(width, width - len(job.slots) + len(job.finished) + len(job.failed) + len(job.discarded))
+    idle = min(
+        width, width - len(job.slots) + len(job.ranks.finished) + len(job.ranks.failed) + len(job.ranks.discarded)
+    )
     apart = min(width - idle, len(account.apart))
-    if account.interrupted and job.wrapped and job.incidents.unanswered >= account.step_iteration:
+    if account.interrupted and job.script.wrapped and job.incidents.unanswered >= account.step_iteration:
         main: Doing = "recovering"
     else:
         main = "productive" if account.stepped and not account.interrupted else "unclear"
@@ -595,7 +599,7 @@ def _job_time(account: JobAccount, day: Day) -> JobTime:
 
 
 def _run(job: Job) -> str:
-    return job.submission or job.spec.name
+    return job.origin.submission or job.spec.name
 
 
 def _moment(unix: float) -> str:

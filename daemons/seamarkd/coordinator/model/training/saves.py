@@ -20,7 +20,7 @@ from seamark.protocol.messages import (
     SavingStep,
     TrainingReport,
 )
-from seamarkd.coordinator.model.notes import LONGEST_NOTE
+from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE
 
 DIRECTORIES_KEPT = 32
 DIRECTORIES_NAMED = 4
