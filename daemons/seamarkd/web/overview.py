@@ -12,8 +12,9 @@ from typing import NamedTuple
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import UNDECIDED, CoordinatorStatus, JobDetails, LighthouseStatus
 from seamarkd.common.counts import counted
+from seamarkd.common.detectors import is_bad_step
 from seamarkd.common.jobs import ENDED, FAILED_STATES, first_line
-from seamarkd.views.failures import A_BAD_STEP, describe, outcome_in_words
+from seamarkd.views.failures import describe, outcome_in_words
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import JobRow, NodeRow, Report, assess, ranks_cell
 from seamarkd.web.recent_faults import Fault
@@ -167,12 +168,13 @@ def _fault_lines(faults: Iterable[Fault], submitted: Mapping[str, float]) -> lis
     Faults of an earlier job with the same name are omitted, because the coordinator no longer knows that job.
     """
     lines = []
-    present = (_fault_line(fault) for fault in faults if fault.at is None or fault.at >= submitted.get(fault.job, -1.0))
-    for _, same in groupby(present, key=lambda line: (line.job, line.text)):
+    present = (fault for fault in faults if fault.at is None or fault.at >= submitted.get(fault.job, -1.0))
+    for _, same in groupby(present, key=lambda fault: (fault.job, _fault_line(fault).text)):
         last, *others = same
+        line = _fault_line(last)
         # Each rank reports a bad step, so their number says nothing.
-        counts = others and not last.text.startswith(A_BAD_STEP)
-        lines.append(last._replace(text=f"{last.text} ({len(others) + 1} times)") if counts else last)
+        counts = others and not is_bad_step(last.failure.cause)
+        lines.append(line._replace(text=f"{line.text} ({len(others) + 1} times)") if counts else line)
     return lines
 
 
