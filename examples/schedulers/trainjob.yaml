@@ -26,7 +26,7 @@ spec:
                   - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
                   - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
                   # Other codes are retried up to the limit, such as 2: a host or the bucket can't be reached.
-                  - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78]}}
+                  - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78, 130]}}
               template:
                 spec:
                   restartPolicy: Never

@@ -143,6 +143,13 @@ def test_a_script_that_is_a_link_finds_the_files_beside_the_link(tmp_path: Path)
     assert (tmp_path / "link.py.ran").exists()
 
 
+def test_the_name_of_a_job_may_begin_with_a_dash(tmp_path: Path) -> None:
+    (script := tmp_path / "-t.py").touch()
+    with standalone(tmp_path, *PLAIN, name="", script=script) as run:
+        assert run.finish() == 0, run.text()
+        assert "job -t-" in run.text()
+
+
 def test_a_hidden_script_needs_no_name_for_its_job(tmp_path: Path) -> None:
     (script := tmp_path / ".train.py").touch()
     with standalone(tmp_path, *PLAIN, name="", script=script) as run:

@@ -193,6 +193,7 @@ def test_ctrl_c_ends_the_wait(pod):
     said(other, WAITS)
     other.job.send_signal(signal.SIGINT)
     assert other.job.wait(30) == 130
+    assert "cancelled: the master was preempted, and Ctrl-C has ended the wait" in other.text
 
 
 def test_the_wait_has_a_limit(pod):

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.messages import (
+    CONTINUED_WITHOUT,
     DIFFERS,
     IDENTICAL,
     IS_RUNNING,
@@ -80,6 +81,21 @@ def test_a_slow_start_is_printed_once():
 )
 def test_a_recovery_names_its_step_and_the_lost_time(stamps, step_seconds, line):
     assert recovery_line(incident(**stamps), step_seconds) == line
+
+
+def test_a_job_that_goes_on_without_a_rank_has_not_restarted():
+    fewer = replace(incident(step=-1, repeated_steps=0), outcome=CONTINUED_WITHOUT)
+    assert recovery_line(fewer, 0.5) == "continued without the lost ranks; lost 2.0 s"
+
+
+def test_the_lost_time_includes_that_under_earlier_masters():
+    recoveries = Recoveries()
+    status = replace(RUNS, incidents=2, inherited=2, recovered=1, running_for=3.0, outcomes={"all restarted": 2})
+    recoveries.observe(status)
+    incidents = [incident(number, repeated_steps=0) for number in (1, 2)]
+    assert [one.incident for one in recoveries.lines(incidents)] == [2]
+    assert recoveries.lines(incidents) == []
+    assert result_line(replace(status, state="SUCCEEDED"), recoveries).plain.endswith("2 restarts, lost 4.0 s)")
 
 
 def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():

@@ -484,7 +484,7 @@ def test_the_status_says_what_the_quorum_waits_for() -> None:
     assert bench.job.texts.sentence == "New quorum waits for job/1"
     assert bench.core.from_lighthouse(3.4, EventBeat(1, {"job": 0}, {})) == [NotifyFollowers("job")]
     assert bench.job.texts.sentence == "runs", "they go on without another quorum"
-    bench.job.texts.sentence = "restarts: rank 1 lost"
+    bench.job.texts.sentence = "failure: rank 1 lost"
     assert bench.core.from_lighthouse(3.6, beat) == [], "it is another time"
 
 
@@ -561,7 +561,7 @@ def test_a_hang_is_a_fault_of_the_node_whose_rank_is_waited_for() -> None:
     failure = Failure("faulted", "job/0", "g0r0", 0, "n0", 0, hang, 0.0, 0.0, 0.0, "wrapper")
     bench.core.from_lighthouse(0.0, QuorumEvent("job", RANKS, 1, 1, 1, 0, 0, 0, [], 0.0, -1, []))
     bench.core.from_lighthouse(0.0, FailureEvent("job", RANKS, 1, 2, failure))
-    assert bench.job.texts.sentence == f"restarts: {hang.text}"
+    assert bench.job.texts.sentence == f"failure: {hang.text}"
     for rank, place in enumerate(("all_reduce", "")):
         whereabouts = Whereabouts(rank, ["t.py:1 in step"], place, {"0": Joined(2 - rank, "all_reduce")})
         bench.send(Timeline("job", f"job/{rank}", f"g0r{rank}", 0, 0, Stamps(), whereabouts))

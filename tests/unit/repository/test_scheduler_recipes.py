@@ -29,7 +29,13 @@ def test_pods_are_replaced_after_a_preemption_or_an_outage_and_not_after_an_erro
         rules = [rule for rule in job["podFailurePolicy"]["rules"] if "onExitCodes" in rule]
         assert {rule["action"]: rule["onExitCodes"]["values"] for rule in rules} == {
             "Ignore": [exit_codes.TERMINATED],
-            "FailJob": [exit_codes.FAILED, exit_codes.ABORTED, exit_codes.USAGE, exit_codes.CONFIGURATION],
+            "FailJob": [
+                exit_codes.FAILED,
+                exit_codes.ABORTED,
+                exit_codes.USAGE,
+                exit_codes.CONFIGURATION,
+                exit_codes.INTERRUPTED,
+            ],
         }
         assert job["template"]["spec"]["restartPolicy"] == "Never", "a failure policy needs that"
         # Only the plain Job runs on a real Kubernetes.

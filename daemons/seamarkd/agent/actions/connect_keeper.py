@@ -77,7 +77,9 @@ async def start_keeper(
     """
     copied = program_in(code_directory)
     program = copied if code_directory and os.path.exists(copied) else str(KEEPER)
-    command = [python, program, "--socket", socket_path, "--job", job]
+    # Older agents find a fork server only by the two words, but argparse takes a word with a dash for an option.
+    name = [f"--job={job}"] if job.startswith("-") else ["--job", job]
+    command = [python, program, "--socket", socket_path, *name]
     if linger is not None:
         command += ["--linger", str(linger)]
     if preload is not None:

@@ -181,6 +181,9 @@ def keepers(directory: Path) -> list[LivingKeeper]:
 def keeper_of(command: list[str], directory: Path, process: ProcessId) -> LivingKeeper | None:
     """Parses a fork server's command line. Returns None for other programs and other socket directories."""
     options = dict(itertools.pairwise(command))
+    for word in command:
+        if word.startswith("--job="):
+            options["--job"] = word.removeprefix("--job=")
     socket = options.get("--socket", "")
     is_keeper = any(word.endswith(KEEPER_PROGRAM) for word in command[:4]) and "--job" in options
     if not is_keeper or not socket.startswith(f"{directory}/keeper-"):

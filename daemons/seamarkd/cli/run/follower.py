@@ -62,7 +62,7 @@ from seamarkd.cli.run.progress import (
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
-from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
 from seamarkd.common.older_releases import coded_status
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import CONFIGURATION
@@ -477,7 +477,8 @@ class Follower:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         self._repeat_differences(status)
         if status.incidents:
-            self._print(f"the cause and the cost of each restart: {seamark_command('why', status.job)}")
+            what = "restart" if restarts_of(status) else "failure"
+            self._print(f"the cause and the cost of each {what}: {seamark_command('why', status.job)}")
         self._print(result if has_failed else "")
         self._print_suggestion(Note(status.result, status.end_code, status.end_options))
         if status.unsaved not in self._notes and status.unsaved not in status.saved:

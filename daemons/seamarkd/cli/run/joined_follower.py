@@ -12,6 +12,8 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from seamark.protocol.messages import JobSpec, JobStatus
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
 from seamarkd.common.host_timeout import timeout_in
@@ -122,7 +124,14 @@ class JoinedFollower(Follower):
             raise LeftJob from None
         if status.awaits_master and not self._must_end:
             self._wait_for_successor()
+            return replace(status, result=f"the master was preempted, and {self._end_of_wait}")
         return status
+
+    @property
+    def _end_of_wait(self) -> str:
+        if self._no_successor:
+            return "no new one has appeared"
+        return "Ctrl-C has ended the wait for a new one" if self._is_interrupted else "then this host was preempted too"
 
     @property
     def _must_end(self) -> bool:

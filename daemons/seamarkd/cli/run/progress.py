@@ -8,7 +8,16 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from seamark.protocol.messages import DIFFERS, IS_RUNNING, IS_SAVING, SILENT_HOST, Incident, JobStatus, ResumeCheck
+from seamark.protocol.messages import (
+    CONTINUED_WITHOUT,
+    DIFFERS,
+    IS_RUNNING,
+    IS_SAVING,
+    SILENT_HOST,
+    Incident,
+    JobStatus,
+    ResumeCheck,
+)
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
@@ -95,6 +104,8 @@ class Recoveries:
         self._step_seconds = self._lost = 0.0
         self._measured = 0
         """The number of restarts whose whole cost is in ``_lost``."""
+        self._counted: set[int] = set()
+        """The numbers of the incidents whose cost is in ``_lost``."""
 
     @property
     def is_pending(self) -> bool:
@@ -163,7 +174,11 @@ class Recoveries:
             for one in new
             if has_recovered(one)
         ]
-        for one in filter(has_recovered, new):
+        inherited = [one for one in incidents if last is not None and one.number <= last.inherited]
+        for one in filter(has_recovered, (*inherited, *new)):
+            if one.number in self._counted:
+                continue
+            self._counted.add(one.number)
             steps = max(0, repeated_steps(one))
             self._lost += pause(one) + steps * self._step_seconds
             self._measured += not is_lower_bound(one) and (steps == 0 or self._step_seconds > 0)
@@ -235,6 +250,8 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
     """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
     step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
     resumed = f"resumed from step {step}" if step >= 0 else "restarted"
+    if incident.outcome == CONTINUED_WITHOUT:
+        resumed = f"{resumed} without the lost ranks" if step >= 0 else "continued without the lost ranks"
     may_be_more = is_lower_bound(incident)
     if steps <= 0:
         return f"{resumed}; lost {in_words(paused)}" + (", plus any steps that it repeats" if may_be_more else "")
@@ -245,7 +262,8 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
 
 def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
     """Describes how a job has ended, with its restarts, the time that they have lost, and the verdicts on them."""
-    lost = recoveries.lost_time(restarts_of(status), status.running_for)
+    # The time under earlier masters is not part of this job's.
+    lost = recoveries.lost_time(restarts_of(status), math.inf if status.inherited else status.running_for)
     facts = ", ".join(filter(None, (f"{status.running_for:.1f} s", restarts_in_words(status), lost)))
     if verdicts := counts_line(status.checks.counts) if status.checks else "":
         facts += f"; {verdicts}"

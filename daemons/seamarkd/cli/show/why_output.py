@@ -79,7 +79,7 @@ def show_incidents(
 ) -> None:
     """Prints the incidents of a job; ``every_rank`` adds the times of each rank."""
     incidents, count = history.incidents, history.count
-    never = "no restart within this job" if is_one_of_several else "never interrupted"
+    never = "no restart within this job" if is_one_of_several else "no failure and no restart"
     times = {0: never, 1: "interrupted once"}.get(count, f"interrupted {count} times")
     console.print(styled((job, "bold"), f" {history.summary}; {times}"))
     shown = incidents[-INCIDENTS_SHOWN:]

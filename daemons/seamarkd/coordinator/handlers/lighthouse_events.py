@@ -253,14 +253,15 @@ class LighthouseEvents:
             job.restart.bad_batch_in = failure.iteration
         if job.state in ("STARTING", "RUNNING") and not is_in_drill(job):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
-            job.texts.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
+            # What follows is not decided yet: the job may also end, or go on without the rank.
+            job.texts.sentence = f"failure: {who} {failure.kind} ({first_line(failure.cause.text)})"
             if is_bad_step(failure.cause):
                 job.texts.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
             elif failure.cause.kind == "joined":
                 job.texts.sentence = f"restarts in process: {first_line(failure.cause.text)}"
             elif hangs_with_its_job(failure):
                 # Which rank the others wait for is not known yet.
-                job.texts.sentence = f"restarts: {first_line(failure.cause.text)}"
+                job.texts.sentence = f"failure: {first_line(failure.cause.text)}"
         return released
 
     def _loop_hangs(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
