@@ -35,6 +35,7 @@ from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.connection.notices import abort_job, report_losses, report_verdict
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.errors.suspects import SUSPECTS
+from seamark._worker.user_stops import is_job_interrupted
 from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 
 FOLLOWED_STEPS = 16
@@ -198,7 +199,9 @@ class ResumeChecker:
 
     def _collect(self) -> None:
         with self._lock:
-            if new := {record.step: record for record in self._recorder.collect()}:
+            new = {record.step: record for record in self._recorder.collect()}
+            # Ctrl-C may have cut an update short, so a resume must not be compared with the steps after it.
+            if new and not is_job_interrupted():
                 self._records = self._records | new
                 if (latest := new[max(new)]).losses:
                     self._state.recorded_loss = latest.step, latest.losses[0]
