@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -36,13 +36,30 @@ def coded_cause(cause: Cause) -> Cause:
     return replace(cause, code=_code_in(cause) or cause_codes.OTHER, is_own=is_own)
 
 
-def with_coded_causes(incident: Incident) -> Incident:
-    """Returns a stored incident in which each cause has its code."""
+def as_stored(incident: Incident) -> Incident:
+    """Returns an incident for the database, where a coordinator of release 0.1.0 may have to read it.
 
-    def coded(failures: list[Failure]) -> list[Failure]:
-        return [replace(failure, cause=coded_cause(failure.cause)) for failure in failures]
+    That one refuses unknown fields. The outcome is therefore in the job's record, and a cause keeps its code only if
+    its text would give another.
+    """
+    return replace(_with_causes(incident, _without_needless_code), outcome="")
 
-    return replace(incident, failures=coded(incident.failures), consequences=coded(incident.consequences))
+
+def from_stored(incident: Incident, outcome: str) -> Incident:
+    """Reverses `as_stored`. It also gives the causes of older releases their codes."""
+    return replace(_with_causes(incident, coded_cause), outcome=outcome)
+
+
+def _without_needless_code(cause: Cause) -> Cause:
+    plain = cause.for_first_release()
+    return plain if coded_cause(plain) == cause else cause
+
+
+def _with_causes(incident: Incident, change: Callable[[Cause], Cause]) -> Incident:
+    def changed(failures: list[Failure]) -> list[Failure]:
+        return [replace(failure, cause=change(failure.cause)) for failure in failures]
+
+    return replace(incident, failures=changed(incident.failures), consequences=changed(incident.consequences))
 
 
 def _code_in(cause: Cause) -> str:

@@ -148,6 +148,9 @@ class AgentSockets:
             if coordinator
             else None
         )
+        self._disconnects = (
+            self._coordinator.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) if self._coordinator else None
+        )
         subscriber = make_socket(context, zmq.SUB)
         subscriber.subscribe(b"")
         connect(subscriber, events, key, server)
@@ -188,6 +191,9 @@ class AgentSockets:
             timer.cancel()
         if self._probe_server is not None:
             self._probe_server.close()
+        if self._coordinator is not None and self._disconnects is not None and not self._disconnects.closed:
+            self._coordinator.socket.disable_monitor()
+            self._disconnects.close(linger=0)
         for channel in (self._workers, self._lighthouse, self._coordinator, self._events):
             if channel is not None:
                 channel.close()
@@ -212,6 +218,7 @@ class AgentSockets:
     def send_to_coordinator(self, message: Message) -> None:
         """Sends a message to the coordinator, if the job has one."""
         if self._coordinator is not None:
+            self._take_disconnects()
             if self._first_release and isinstance(message, Timeline) and message.whereabouts is not None:
                 return
             if isinstance(message, RankReport) and not self._takes_reports:
@@ -320,6 +327,7 @@ class AgentSockets:
         if isinstance(message, BeatAnswer):
             self._answered = max(self._answered, message.sequence)
         if isinstance(message, Welcome):
+            self._take_disconnects()
             self._takes_reports = message.takes_reports
         match message:
             case BeatAnswer(known=False):
@@ -340,6 +348,12 @@ class AgentSockets:
         for listener in self.on_coordinator:
             listener(message)
         self._perform(self._core.from_coordinator(time.monotonic(), message))
+
+    def _take_disconnects(self) -> None:
+        """Forgets what a coordinator that has gone takes. Reports wait for the next one, which may be older."""
+        while self._disconnects is not None and not self._disconnects.closed and self._disconnects.poll(0):
+            self._disconnects.recv_multipart()
+            self._takes_reports = False
 
     def _heard_release(self, release: str) -> None:
         was_first, self._first_release = self._first_release, not takes_new_fields(release)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
 from seamarkd.common.json_records import from_json
-from seamarkd.common.older_releases import with_coded_causes
+from seamarkd.common.older_releases import from_stored
 from seamarkd.coordinator.model.failures.incidents import KEPT
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.model.nodes.node_states import NodeRecord
@@ -82,7 +82,9 @@ class DatabaseReader:
             "SELECT record FROM incidents WHERE job = ? ORDER BY number DESC LIMIT ?", (job, KEPT)
         ).fetchall()
         stored = _decode_readable(f"incidents of job {job}", rows[::-1], Incident)
-        return [with_coded_causes(incident) for incident in stored]
+        record = self.job(job) if stored else None
+        outcomes = record.incident_outcomes if record else {}
+        return [from_stored(incident, outcomes.get(incident.number, "")) for incident in stored]
 
     def datasets(self, job: str) -> list[tuple[int, Dataset]]:
         """The data sets of a job, by number."""

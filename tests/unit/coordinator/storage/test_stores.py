@@ -7,7 +7,7 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset, ShardAnswer
+from seamark.protocol.messages import REPLACED, Dataset, ShardAnswer
 from seamarkd.coordinator.commit_queue import merge_changes
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.failures.incidents import KEPT
@@ -41,6 +41,13 @@ def test_a_new_job_of_a_name_does_not_inherit_incidents(open_store: OpenStore) -
         store.commit([Persist(record(), (incident(1),))])
         store.commit([Persist(record(), (), fresh=True)])
         assert store.incidents("job") == []
+
+
+def test_an_incident_keeps_its_outcome(open_store: OpenStore) -> None:
+    decided = replace(incident(1), outcome=REPLACED)
+    with open_store() as store:
+        store.commit([Persist(replace(record(), incident_outcomes={1: REPLACED}), (decided,))])
+        assert [each.outcome for each in store.incidents("job")] == [REPLACED]
 
 
 def test_every_start_is_a_new_epoch(open_store: OpenStore) -> None:

@@ -181,6 +181,8 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     end_options: tuple[str, ...] = ()
     outcomes: dict[str, int] = {}
     """The number of all incidents by their outcome."""
+    incident_outcomes: dict[int, str] = {}
+    """By number: the outcome of each incident that is kept; see ``older_releases.as_stored``."""
     failed_shard_lines: list[str] = []
     has_codes: bool = False
     """False in a record of a release up to 0.6.0, which has only texts."""
@@ -199,7 +201,9 @@ def record(job: Job) -> JobRecord:
     """The job's present state for the database."""
     kept = {name: _copy(getattr(part, name_there)) for name, part, name_there in _stored_fields(job)}
     spent = job.restart.budget.spent.copy()
-    return JobRecord(**kept, spent=spent, outcomes=dict(job.incidents.outcomes), has_codes=True)
+    outcomes = dict(job.incidents.outcomes)
+    by_number = {incident.number: incident.outcome for incident in job.incidents.incidents}
+    return JobRecord(**kept, spent=spent, outcomes=outcomes, incident_outcomes=by_number, has_codes=True)
 
 
 def _copy(value: Any) -> Any:
