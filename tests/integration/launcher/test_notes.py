@@ -173,5 +173,5 @@ def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_ear
 
 def test_a_state_in_memory_is_not_called_saved(tmp_path: Path) -> None:
     terminal, logs = stopped(tmp_path, "")
-    assert any(line.startswith("no step ") for line in terminal.splitlines()[-2:])
+    assert any(line.startswith(("no step ", "Seamark knows of no saved step")) for line in terminal.splitlines()[-2:])
     assert "the state is saved" not in logs

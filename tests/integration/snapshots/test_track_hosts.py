@@ -207,7 +207,7 @@ def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts:
     def is_refused(run: Run) -> None:
         assert run.finish(PATIENCE) == 3, run.text()
         assert "state of 2 ranks can't be resharded for the current 1, because each had its own model" in run.text()
-        assert "run the job's command again" not in run.text()
+        assert "to resume" not in run.text()
 
     hosts.keep(*"ef")
     with hosts.run(tmp_path / "pipeline", "1:2", "--pipeline") as run:
