@@ -144,7 +144,7 @@ def test_a_job_shows_its_user_and_who_has_the_slots_that_it_waits_for(one: Suite
             details = one.status()["coordinator"]["details"]
             assert details["first"]["user"] == details["second"]["user"] == getpass.getuser()
             assert (details["second"]["lacks"], details["second"]["holders"][0]["job"]) == (2, "first")
-            said = " ".join(one.command("status", code=1, COLUMNS="250", **elsewhere(tmp_path)).split())
+            said = " ".join(one.command("status", COLUMNS="250", **elsewhere(tmp_path)).split())
             assert "; lacks 2 slots on " in said
             assert ", used by first (2)" in said
         finally:

@@ -12,7 +12,7 @@ import seamark
 
 
 @seamark.Wrapper()
-def infer(call):
+def infer():
     for shard in seamark.shards("data", size=1, shard_size=1):
         raise TimeoutError("the shard's own error")
     if not os.path.exists(os.environ["MARK"]):
