@@ -101,6 +101,7 @@ class Day:
         outcomes = json.loads(self.hosts.command("why", "day", "--json"))["outcomes"]
         assert len(outcomes) == self.generation, self.hosts.command("why", "day")
         told = outcomes[-1]
+        assert told.pop("outcome") == "all restarted"
         assert (told["step"], told["state_source"]) == (logged.step, source)
         assert told["pause"] == pytest.approx(logged.pause, abs=0.5 if is_exact else UNHEARD)
         # A rank may be killed between its line in the log and the end of its step.
