@@ -65,7 +65,7 @@ def test_a_drill_that_differs_stops_with_a_command_that_continues(tmp_path: Path
     adapter = ADAPTERS["custom"]
     adapter = adapter._replace(options=(*adapter.options, "--drill", "--stop-if-different"))
     terminal = run_job(tmp_path, adapter, tmp_path / "out", "none", code=3)
-    command = terminal.partition("command again: ")[2].partition(" leave out --stop-if-different")[0]
+    command = terminal.partition("to resume, run: ")[2].partition(" leave out --stop-if-different")[0]
     assert "--drill" in command, terminal
     assert "--stop-if-different" not in command
     assert "failed rank's log" not in terminal

@@ -48,7 +48,7 @@ def test_a_job_that_is_stopped_in_its_setup_names_the_step_in_a_bucket(s3, bucke
         machine.wait(lambda: "SETUP" in machine.text)
         machine.preempt()
         assert f"the newest saved state is step {step} in {bucket}/" in machine.text
-        assert "--auto-resume" in machine.text.splitlines()[-1]
+        assert machine.text.splitlines()[-1].startswith("to resume, run")
     s3.fault = lambda *_: 502
     with Machine(bucket, script=(script,), ranks=1, every=None) as machine:
         machine.wait(lambda: "rank 0 pid" in machine.text)
