@@ -15,7 +15,7 @@ from typing import Protocol
 
 import torch
 
-from seamark._base.exceptions import RestartAbort
+from seamark._base.aborts import StoppedAsDifferent
 from seamark._base.job_settings import CALM_VOTE_EVERY
 from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuard
 from seamark._engine.bell import PATIENCE, Bell, Promise, Rounds
@@ -104,6 +104,7 @@ class Snapshots:
         self.follower: weakref.ref[Follower] | None = None
         self.refusal = ""
         self.voting: Background[Vote] | None = None
+        """Why ``--stop-if-different`` ends the job at the next vote; empty if it does not."""
         self.has_replicas = self._asks = self._is_owed = self._is_vote_far = False
         self.holds: set[str] = set()
 
@@ -131,7 +132,7 @@ class Snapshots:
         UPDATES.cancel(self.before_update)
         self._guard.raise_if_refused()
         if self.refusal:
-            raise RestartAbort(self.refusal)
+            raise StoppedAsDifferent(self.refusal)
         return vote or Vote()
 
     def has_vote(self, step: int, seconds: float) -> bool:
