@@ -466,12 +466,10 @@ class Lifecycle:
 
     def _all_stopped(self, now: float, job: Job) -> list[Effect]:
         if job.software.new_keepers:
-            job.software.new_keepers, job.software.digests, job.tcp_store.address, job.tcp_store.node = (
-                False,
-                [],
-                StoreAddress(),
-                "",
-            )
+            job.software.new_keepers = False
+            job.software.digests = []
+            job.tcp_store.address = StoreAddress()
+            job.tcp_store.node = ""
         if job.state == "STOPPING":
             return self._suspended(now, job) if job.ending.outcome == "PENDING" else self._ended(now, job)
         if job.outages.latest is not None and job.outages.latest.generation == job.generation and job.restart.at:

@@ -208,10 +208,8 @@ class WorkerReports:
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Records reported steps and checkpoints. Progress resets the job's count of faults."""
-        begins_tracking, job.script.tracked = (
-            report.tracked and not job.script.tracked,
-            job.script.tracked or report.tracked,
-        )
+        begins_tracking = report.tracked and not job.script.tracked
+        job.script.tracked = job.script.tracked or report.tracked
         _take_steps(now, now + self._cluster.unix_offset, job, report)
         checkpoint = max(report.checkpoint.values(), default=0)
         effects: list[Effect] = [persist(job)] if begins_tracking else []
