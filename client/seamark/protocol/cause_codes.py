@@ -1,6 +1,7 @@
 """The values of ``Cause.code``, which say what the ``kind`` of a cause leaves open.
 
-Whoever makes a cause sets its code, so no program has to read its text. A receiver treats an unknown code like `OTHER`.
+The sender of a cause sets its code, so no program has to read its text.
+A receiver treats an unknown code like `OTHER`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ class EventReader:
         self._times: dict[str, dict[tuple[int, int], float]] = {}
         """For each job, the times in its latest snapshot, by epoch and number."""
         self._repeats: dict[str, list[EventRun]] = {}
-        """For each job, the runs of unchanged quorums in its latest snapshot. Nobody misses these."""
+        """For each job, the runs of unchanged quorums in its latest snapshot. They don't count as missed events."""
 
     def time_of(self, event: Event) -> float:
         """When an event from the latest snapshot was published, on the lighthouse's clock; -1.0 if that doesn't say."""

@@ -124,7 +124,7 @@ class JobStatus(Message, frozen=True):
     recovered: Count = 0
     """The number of the latest incident after which a rank has completed a step."""
     coded_notes: list[Note] = []
-    """Those of ``notes`` that have a code or suggest options."""
+    """The entries of ``notes`` that have a code or suggest options."""
     activity: Short = ""
     """What the job does, as a code of ``decisions.py``. Coordinators up to 0.6.0 send neither it nor what follows."""
     saving: SavingStep | None = None

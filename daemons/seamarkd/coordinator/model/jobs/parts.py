@@ -56,7 +56,7 @@ class Texts(Struct):
     notes: list[str] = field(default_factory=list)
     """Warnings and other notes about the job for the user; see ``notes.py``."""
     coded_notes: list[Note] = field(default_factory=list)
-    """Those of ``notes`` that have a code or suggest options."""
+    """The entries of ``notes`` that have a code or suggest options."""
 
 
 class Ending(Struct):
