@@ -1,16 +1,17 @@
 """Seamark keeps distributed PyTorch training alive when processes or hosts fail.
 
-After a failure on any rank, this loop resumes from its latest snapshot:
+``seamark run --auto-resume train.py`` resumes an unchanged script, which need not import this package. A script that
+prefers to name its loop and its state does so with ``track``:
 
     state = seamark.track("ckpt", model=model, optimizer=optimizer)
     for step in state.steps(10_000):
         ...  # the loop as it was
 
-Start the script with ``seamark run --standalone --nproc-per-node 4 train.py``. The README has a complete example.
+Start that script with ``seamark run --standalone --nproc-per-node 4 train.py`` (docs/train/track.md).
 
     help(...)                        what it is for
     seamark.track                    a loop that resumes from snapshots; it returns a seamark.Tracked
-    seamark.Wrapper                  restarts a function in the same process after faults and hangs
+    seamark.Wrapper                  restarts a function in the same process after failures and hangs
     seamark.unwrapped                runs a Wrapper-style function under --restart-policy any-failed
     seamark.CallWrapper              what the training function receives: rank, store, ping()
     seamark.checkpoints              checkpoints that survive crashes
@@ -29,6 +30,8 @@ modules that it exports), integrations.accelerate, integrations.lightning, integ
 integrations.transformers, and torchft (with its modules). The modules that define exported names also keep their paths:
 listener, live.live, manager, preemption, runtime_config, sections, shard_dataset and sharding. All other modules are
 internal, and may change with any release.
+
+``seamark.__version__`` is the release.
 
 Importing this package imports neither torch nor ZeroMQ. Each part is loaded when it is first used.
 """
@@ -69,6 +72,8 @@ if TYPE_CHECKING:
     from seamark.sharding import shards as shards
     from seamark.tracking.tracked import Tracked as Tracked
     from seamark.tracking.tracked import track as track
+
+    __version__: str
 
 _HOMES = {
     "CallWrapper": "seamark.inprocess.wrapper",
@@ -111,6 +116,8 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module(f"seamark.{name}")
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
+    if name == "__version__":
+        return importlib.import_module("seamark.protocol.releases").VERSION
     raise AttributeError(f"module 'seamark' has no attribute {name!r}")
 
 

@@ -50,6 +50,8 @@ def fetch(address, path):
 def test_a_lost_host_is_replaced_and_status_page_and_metrics_show_the_job(hosts, tmp_path, plain):
     with paused_job(hosts, tmp_path, "survivor") as run:
         assert "survivor" in hosts.head.command("status")
+        assert "survivor" in hosts.head.command("status", "survivor")
+        assert "the jobs are: survivor" in hosts.head.command("status", "another", code=64)
         assert '"survivor"' in fetch(hosts.head.env[METRICS], "/metrics")
         hosts.destroy(run.pid(1))
     (repeated,) = check_same_training(run.out, plain)

@@ -10,12 +10,50 @@ import click
 
 from seamark._base.container_init import fork_below_init
 from seamark.protocol.codec import ProtocolError
+from seamark.protocol.releases import VERSION
+from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, INTERRUPTED, UNREACHABLE, USAGE
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import printable
 
+SUMMARY = """
+  With --auto-resume, resumes an unchanged PyTorch training when a process
+  dies, a collective hangs or a host is taken away. It replaces torchrun:
+
+    seamark run --standalone --nproc-per-node 4 --auto-resume train.py
+
+Train:
+  run          Run a script, and resume it after a failure.
+  verify       Test whether a script resumes with the same results.
+  checkpoints  List the saved steps of a run, or export its weights.
+  cancel       End a job.
+
+Look at a job:
+  status       What runs now, and what a failure would cost.
+  why          What failed, and how long each restart took.
+  logs         The output of all ranks, from all hosts.
+  report       What the failures of this week cost, by host or job.
+
+Run a standing cluster, for several jobs:
+  up, down     Start or stop this host's daemons under supervisord.
+  doctor       Check whether this host can run them.
+  keys         Create the keys for a cluster on several hosts.
+  drain        Move all workers off a node.
+
+Options:
+  --version    Show the version.
+  --help-all   Show all commands, and the exit codes.
+
+seamark COMMAND --help has examples. The guide begins at docs/guide/start.md.
+"""
+GROUPS = {
+    "Train": ("run", "verify", "checkpoints", "cancel"),
+    "Look at a job": ("status", "why", "logs", "events", "report", "manifest"),
+    "Run a standing cluster": ("up", "down", "restart", "doctor", "keys", "restore", "fail"),
+    "Manage its nodes": ("drain", "undrain", "leave", "forget"),
+}
 EXIT_CODES = """
 \b
 Exit codes:
@@ -51,7 +89,7 @@ COMMANDS = {
 """Maps each sub-command to the module of ``seamarkd.cli`` that defines it."""
 
 
-class Commands(click.Group):
+class Commands(TwoHelpPages, click.Group):
     """A click group that imports sub-commands lazily. Importing all of them takes longer than most commands run."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -61,30 +99,25 @@ class Commands(click.Group):
         module = COMMANDS.get(cmd_name)
         return getattr(import_module(f"seamarkd.cli.{module}"), cmd_name) if module else None
 
+    def help_rows(self, ctx: click.Context) -> dict[str, tuple[str, str]]:
+        rows = super().help_rows(ctx)
+        for name in COMMANDS:
+            command = self.get_command(ctx, name)
+            assert command is not None
+            rows[name] = name, command.get_short_help_str(limit=sys.maxsize)
+        return rows
 
-@click.group(cls=Commands, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="seamark", prog_name="seamark")
+
+@click.group(
+    cls=Commands,
+    summary=SUMMARY,
+    groups=GROUPS,
+    epilog=EXIT_CODES,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+@click.version_option(VERSION, prog_name="seamark")
 def cli() -> None:
-    """Keeps distributed PyTorch training running through faults.
-
-    \b
-    One job on this host, without any setup:
-      seamark run --standalone --nproc-per-node 4 train.py --steps 1000
-      seamark verify --nproc-per-node 2 train.py      does the script really survive a fault?
-      seamark why                     what failed, and how long each restart took
-      seamark checkpoints list .      the saved steps; export writes the weights of one
-
-    \b
-    Several jobs or hosts, with the daemons in the background (the cluster):
-      seamark up                      start the daemons on this host
-      seamark run --nproc-per-node 4 train.py
-      seamark status                  daemons, nodes, jobs and ranks
-      seamark logs train-3f2a         the output of a job's ranks
-      seamark why train-3f2a          what failed, and how long each restart took
-      seamark report                  what the faults of this week cost, by host or job
-      seamark down                    end the jobs and the daemons
-      seamark keys --help             keys for a cluster on several hosts
-    """
+    """Resumes distributed PyTorch training after failures. seamark COMMAND --help has examples."""
 
 
 def main() -> None:

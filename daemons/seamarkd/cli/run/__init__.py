@@ -7,5 +7,5 @@ checkpoint directory before the script starts, with the help of ``earlier_runs``
 ``shard_progress`` and ``restart_warning`` choose what to print, ``job_signals`` and ``preemption`` stop it, and
 ``job_recorder`` keeps its history. ``shown_ranks`` selects the ranks' output and ``rank_output`` prints it.
 ``nonblocking_output`` keeps a failing terminal from ending the job. ``next_command`` builds the commands that the
-closing lines suggest.
+closing lines suggest. ``help_texts`` has the two pages of help.
 """

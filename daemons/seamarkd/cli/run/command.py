@@ -34,8 +34,10 @@ from seamark._base.job_settings import JOB_SECRET, SECRET
 from seamark._base.shell import seamark_command, shell_word
 from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
+from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
+from seamarkd.cli.run import help_texts
 from seamarkd.cli.run.changes import change_variables
 from seamarkd.cli.run.earlier_states import EarlierStates
 from seamarkd.cli.run.follower import Follower
@@ -75,7 +77,13 @@ NO_CHECKPOINT_DIR = (
 ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; {} prints all"
 
 
-@click.command(context_settings={"allow_interspersed_args": False, "token_normalize_func": full_name})
+@click.command(
+    cls=TwoHelpPages,
+    summary=help_texts.SUMMARY,
+    help=help_texts.DESCRIPTION,
+    groups=help_texts.GROUPS,
+    context_settings={"allow_interspersed_args": False, "token_normalize_func": full_name},
+)
 @run_options
 @config_option
 @torchrun_options
@@ -126,57 +134,7 @@ def run(
     script: str | None,
     arguments: tuple[str, ...],
 ) -> int:
-    """Runs SCRIPT on several ranks, and restarts what fails.
-
-    \b
-    On this host alone, without seamark up:
-      seamark run --standalone --nproc-per-node 4 train.py --steps 1000
-      seamark run --standalone --nproc-per-node 4 --auto-resume finetune.py      a Trainer, unchanged
-      seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
-      seamark run --standalone --nproc-per-node 4 --auto-resume --drill train.py      see at once that it resumes
-      seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
-
-    \b
-    To change a run and continue it (docs/guide/changes.md):
-      seamark run --standalone --auto-resume --resume-from runs/a train.py --epochs 6
-      seamark run --standalone --auto-resume --resume-from runs/a --resume-step 1200 --skip-steps 1250:1260 train.py
-
-    \b
-    In front of a command that starts its own ranks (docs/start/launchers.md):
-      seamark run --standalone --auto-resume -- accelerate launch --config_file fsdp.yaml train.py
-      seamark run --standalone --auto-resume -- bash run.sh
-      seamark run --standalone --auto-resume -- yolo train model=yolo11n.pt data=coco.yaml
-
-    \b
-    On several hosts, with the same command and SEAMARK_SECRET on each (docs/guide/hosts.md):
-      seamark run --nnodes 2 --node-rank $N --master-addr gpu-01 --nproc-per-node 8 --auto-resume train.py
-      srun seamark run --nproc-per-node 8 --auto-resume train.py
-
-    \b
-    On the cluster that seamark up started:
-      seamark run --nnodes 2 --nproc-per-node 8 train.py
-      seamark run --checkpoint-dir /data/run7 -m mypackage.train
-      seamark run --attach train-3f2a       follow a running job again
-
-    \b
-    With other restart policies:
-      seamark run --restart-policy any-failed --nproc-per-node 4 plain_ddp.py
-      seamark run --restart-policy min-healthy --nnodes 7:8 --nproc-per-node 8 train.py
-      seamark run --independent --nnodes 2 --nproc-per-node 4 infer_shards.py --out /data/out
-
-    A command line of torchrun works as it is, with "seamark run" in the place of "torchrun" (docs/start/porting.md).
-
-    Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows what the
-    ranks print and the job's progress, and exits with its result (seamark --help lists the exit codes). With
-    --standalone, rank 0 has the command's input. A job of the cluster keeps running if the terminal is closed.
-
-    \b
-    Signals to this command:
-      SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (SEAMARK_SAVE_TIMEOUT)
-      Ctrl-C            stops the job and saves its newest snapshot: each rank gets KeyboardInterrupt and 30 s
-                        Another one kills the ranks. For a job of the cluster, press it twice within 5 s
-      SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
-    """
+    """Builds a job from the options, and follows it to its end. Returns the exit code."""
     open_files.raise_limit()
     given = given_options()
     if attach is not None:

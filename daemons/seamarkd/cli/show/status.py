@@ -23,9 +23,11 @@ from seamarkd.config.directories import standalone_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
+from seamarkd.exit_codes import UNREACHABLE, USAGE
 from seamarkd.remote.addresses import accepts_connections, exposed
 from seamarkd.remote.client import ask, ask_both, how_to_start
 from seamarkd.standalone_jobs import lighthouse_address_of, running_jobs
+from seamarkd.views.one_job import job_names, narrowed, without_job
 from seamarkd.views.status import NO_SUITE, Report, assess, without_suite
 
 if TYPE_CHECKING:
@@ -46,21 +48,23 @@ CLOCK_FIELDS = frozenset(
 
 
 @click.command()
+@click.argument("job", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print the daemons' answers as JSON.")
 @click.option("--watch", is_flag=True, help="Show changes at once, until Ctrl-C. In a pipe: a JSON line per change.")
 @click.option("--verbose", is_flag=True, help="Show all rows, and the daemons' epochs.")
 @config_option
-def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> int:
-    """Shows the daemons, nodes, jobs and ranks of a cluster.
+def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: Path | None) -> int:
+    """Shows the daemons, nodes, jobs and ranks of a cluster, or only those of JOB.
 
-    If no cluster runs on this host, it shows the standalone jobs. Each job has a line on what a fault would cost now.
-    A job's step is its training step if known, otherwise the number of call.ping() calls. A node's fault count
-    includes failures of its ranks and losses of the node itself, today and on the previous six days.
+    If no cluster runs on this host, it shows the standalone jobs. Each job has a line on what a failure would cost.
+    A job's step is its training step if known, otherwise the number of call.ping() calls. A node's failures are
+    those of its ranks and the losses of the node itself, today and on the previous six days.
     A lost node is shown until it is back, or until seamark forget removes it.
 
     \b
     Examples:
       seamark status
+      seamark status train-3f2a      this job and its nodes; others don't affect the exit code
       seamark status --watch
       seamark status --json | jq .problems
 
@@ -69,12 +73,12 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
       0   everything works
       1   there is a problem: a daemon is silent, a node is silent or lost, a job waits, a rank or replica is missing
       2   neither the coordinator nor the lighthouse answers, or nothing runs here
+      64  a cluster or another job runs here, but JOB does not
     """
     settings = _of_running_suite(load(config, os.environ, {}))
     if watch:
-        _watch(settings, verbose=verbose, as_json=as_json)
-    coordinator, lighthouse = ask(settings)
-    report = make_report(settings, coordinator, lighthouse)
+        _watch(settings, job, verbose=verbose, as_json=as_json)
+    coordinator, lighthouse, report = look(settings, job)
     if as_json:
         click.echo(json.dumps(as_data(coordinator, lighthouse, report), indent=2))
     else:
@@ -118,6 +122,26 @@ def unfolded(console: Console, report: Group) -> str:
     """Renders the report without line wrapping, for output of unknown width: a pipe, or ssh without a terminal."""
     lines = console.render_lines(report, console.options.update(width=UNFOLDED), pad=False)
     return "\n".join("".join(segment.text for segment in line).rstrip() for line in lines)
+
+
+def look(settings: Settings, job: str | None) -> tuple[CoordinatorStatus | str, LighthouseStatus | str, Report]:
+    """Asks the daemons. Returns their answers and the report, which are about ``job`` alone if one is given."""
+    answers = ask(settings)
+    if job is None:
+        return *answers, make_report(settings, *answers)
+    known = job_names(*answers)
+    standalone = {} if job in known else running_jobs(standalone_directory())
+    if address := standalone.get(job):
+        answers = ask_both(address, lighthouse_address_of(address), None)
+        return *answers, assess(*answers)
+    # A coordinator that does not answer may well have the job.
+    if job in known or (isinstance(answers[0], str) and not _not_started(settings)):
+        answers = narrowed(job, *answers)
+        return *answers, assess(*answers, exposed(settings))
+    has_ended = "/" not in job and os.path.isdir(standalone_directory() / job)
+    has_others = bool(standalone) or isinstance(answers[0], CoordinatorStatus)
+    report = without_job(job, [*known, *standalone], USAGE if has_others else UNREACHABLE, has_ended=has_ended)
+    return *narrowed(job, *answers), report
 
 
 def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> Report:
@@ -171,17 +195,16 @@ def without_clocks(value: Any) -> Any:
     return value
 
 
-def _watch(settings: Settings, *, verbose: bool, as_json: bool) -> NoReturn:
+def _watch(settings: Settings, job: str | None, *, verbose: bool, as_json: bool) -> NoReturn:
     from rich.console import Console
 
     console = Console()
     if console.is_terminal and not console.is_dumb_terminal and not as_json:
-        _watch_terminal(settings, console, verbose=verbose)
+        _watch_terminal(settings, job, console, verbose=verbose)
     printed: Any = None
     while True:
         next_at = time.monotonic() + REDRAW_INTERVAL
-        answers = ask(settings)
-        data = as_data(*answers, make_report(settings, *answers))
+        data = as_data(*look(settings, job))
         # The sentences say how long ago something was, so only their number is compared.
         counts = {name: len(data[name]) for name in ("problems", "warnings", "notes", "remarks")}
         if (compared := without_clocks({**data, **counts})) != printed:
@@ -190,7 +213,7 @@ def _watch(settings: Settings, *, verbose: bool, as_json: bool) -> NoReturn:
         time.sleep(max(0.0, next_at - time.monotonic()))
 
 
-def _watch_terminal(settings: Settings, console: Console, *, verbose: bool) -> NoReturn:
+def _watch_terminal(settings: Settings, job: str | None, console: Console, *, verbose: bool) -> NoReturn:
     from rich.live import Live
 
     from seamarkd.cli.show.status_tables import draw, draw_live
@@ -198,10 +221,9 @@ def _watch_terminal(settings: Settings, console: Console, *, verbose: bool) -> N
 
     with Watcher(settings) as watcher, Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
         while True:
-            coordinator, lighthouse = ask(settings)
+            coordinator, lighthouse, report = look(settings, job)
             if isinstance(coordinator, CoordinatorStatus) and isinstance(lighthouse, LighthouseStatus):
-                watcher.follow(job.job for job in coordinator.jobs if job.state not in ENDED)
-            report = make_report(settings, coordinator, lighthouse)
+                watcher.follow(each.job for each in coordinator.jobs if each.state not in ENDED)
             clock = time.strftime("%Y-%m-%d %H:%M:%S")
             view = draw_live(report, watcher.faults, clock=clock, height=console.height)
             live.update(draw(report, verbose=True) if verbose else view, refresh=True)
