@@ -24,6 +24,12 @@ class Training(NamedTuple):
     """The share of the backward passes that come before the kill, unless the job moves."""
     sigterm: float = 0.87
     """The same for SIGTERM. Repeated passes count too."""
+    crowded: bool = True
+    """Whether a job that moves also has a directory in use, memory for 1.2 copies of its state, and W&B offline."""
+    state_megabytes: float | None = None
+    """The size of one copy, if the tensors of the undisturbed run give a wrong one."""
+    project: Path | None = None
+    """A folder whose content each machine has in its working directory."""
 
 
 YOLO = "yolo train model=yolo11n.yaml data=data/boxes.yaml epochs=4 close_mosaic=2 imgsz=64 batch=4 nbs=8 device=cpu"
@@ -72,7 +78,7 @@ IN_SECOND_OF_THREE_EPOCHS = {"kill": 0.45, "sigterm": 0.6}
 
 
 def on_two_ranks(requirements, words, *more, **options) -> Training:
-    return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True)
+    return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True, crowded=False)
 
 
 TRAININGS = {
@@ -81,7 +87,7 @@ TRAININGS = {
     "swift": on_two_ranks("ms-swift==4.6.0 torch==2.13.0", SWIFT, inputs.chat_model, "out", named=PLOTS),
     "sbert": on_two_ranks("sentence-transformers[train]==6.3.0", PROGRAMS / "with_sbert.py", inputs.chat_model, "out"),
     "torchtune": Training(
-        "torchtune==0.6.1 torchao==0.10.0 torchvision", TORCHTUNE, inputs.chat_model, "out", moves=True
+        "torchtune==0.6.1 torchao==0.10.0 torchvision", TORCHTUNE, inputs.chat_model, "out", moves=True, crowded=False
     ),
     "neuralforecast": on_two_ranks("neuralforecast==3.3.0", PROGRAMS / "with_forecast.py", curves="lightning_logs"),
     "mace": on_two_ranks("mace-torch==0.3.17 torch==2.13.0", MACE, inputs.molecules),

@@ -1,6 +1,7 @@
 """Runs a training undisturbed, and then with a kill, a SIGTERM and the same command. Compares weights and files."""
 
 import contextlib
+import math
 import os
 import re
 import shlex
@@ -8,26 +9,45 @@ import shutil
 import subprocess
 import time
 import zlib
+from collections.abc import Callable, Collection
 from pathlib import Path
 
+from public.in_use import Colleague
 from public.trainings import TWO_RANKS, Training
+from public.wandb_curves import wandb_points
+from recipes.full_host import ROOM
 from seamark.verifying.digests import digests_of
 from seamark.verifying.output_files import contents_of
 from support.curves import curves_in
 
 STOPPED, LONGEST_RUN = 143, 900
-OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
+OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
 OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?")
 """A date in the name of a file."""
+NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/")
+"""Inputs, and the files of which each start has its own. The points in these are compared."""
+NOTES = re.compile(r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*", re.MULTILINE)
+COPIES = 1.2
+ROOM_FOR_ONE = re.compile(r"which need (\d+) MB and may take (\d+) MB: after a failure during a snapshot")
+"""What the terminal says if the host has room for one copy, but not for two."""
+PAUSE_SECONDS = 2.0
+"""A large state has no snapshots until their memory is prepared, which may outlast these short trainings."""
 
 
-def run(home: Path, command: str, **variables) -> int:
-    """All runs are in ``home/now``, because outputs may contain their own paths."""
+def new_machine(training: Training, home: Path) -> None:
+    """Leaves only the inputs in ``home/now``. All runs are there, because outputs may contain their own paths."""
+    for name in ("work", "home"):
+        shutil.rmtree(home / "now" / name, ignore_errors=True)
+    (home / "now/home").mkdir(parents=True)
+    shutil.copytree(home / "data", home / "now/work/data")
+    if training.project:
+        shutil.copytree(training.project, home / "now/work", symlinks=True, dirs_exist_ok=True)
+
+
+def run(home: Path, command: str, in_pause: Callable[[], None] = lambda: None, **variables) -> int:
+    """Runs one job on the present machine, and returns its exit code."""
     records, work = home / "now", home / "now/work"
-    if not work.exists():
-        shutil.copytree(home / "data", work / "data")
     paths = filter(None, [str(Path(__file__).with_name("site-packages")), os.environ.get("PYTHONPATH")])
-    (records / "home").mkdir(exist_ok=True)
     variables |= {
         "PUBLIC_RECORDS": records,
         "HOME": records / "home",
@@ -45,6 +65,10 @@ def run(home: Path, command: str, **variables) -> int:
     ):
         end = time.monotonic() + LONGEST_RUN
         while job.poll() is None:
+            if (records / "pause").exists():
+                in_pause()
+                time.sleep(PAUSE_SECONDS)
+                (records / "pause").unlink()
             if (records / "sigterm").exists() or time.monotonic() > end:
                 (records / "sigterm").unlink(missing_ok=True)
                 job.terminate()
@@ -61,31 +85,22 @@ def numbers_in(path: Path) -> dict[str, object]:
     return contents_of(path)
 
 
-def results(records: Path, curves: str) -> dict[str, object]:
-    """The final weights of each rank, the names of the files, the numbers in these, and the points below ``curves``."""
+def results(records: Path, curves: str, of_others: Collection[str] = ()) -> dict[str, object]:
+    """The final weights of each rank, the names of the files, the numbers in these, and the points of the curves."""
     found = {path.name: path.read_text()[-40:] for path in records.glob("weights-*")}
     for path in sorted((records / "work").rglob("*")):
         name = OF_A_START.sub("DATE", str(path.relative_to(records / "work")))
-        if path.is_file() and not name.startswith("data/") and ".tfevents." not in name:
+        if path.is_file() and not NOT_COMPARED.search(name) and name not in of_others:
             found[name] = found.get(name, 0) + 1
             found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", numbers_in(path)).items()}
         elif curves and path.is_dir() and f"{name}/".startswith(f"{curves}/"):
             found |= {f"{name}: point {number}": point for number, point in enumerate(curves_in(path))}
-    return found
+    return found | wandb_points(records / "work")
 
 
-def try_training(training: Training, home: Path) -> tuple[bool, str]:
-    """Returns whether it is right, and a report. An undisturbed run that is in ``home`` already is used again."""
+def run_with_failures(training: Training, home: Path, colleague: Colleague | None) -> tuple[list[int], int]:
+    """Runs the jobs under Seamark. Returns their exit codes, and the number of the pass that is killed."""
     plain, disturbed = home / "plain", home / "now"
-    # This process imports the packages too, when it reads their checkpoints.
-    os.environ.update(OFFLINE | dict.fromkeys(["YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME"], str(home / "data")))
-    shutil.rmtree(disturbed, ignore_errors=True)
-    if not plain.exists():
-        (home / "data").mkdir(parents=True, exist_ok=True)
-        training.make_inputs(home / "data")
-        if run(home, training.command):
-            return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-6000:]}"
-        disturbed.rename(plain)
     passes = (plain / "passes").stat().st_size
     words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
     shares = {"PUBLIC_KILL": training.kill, "PUBLIC_SIGTERM": training.sigterm}
@@ -95,26 +110,74 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         shares = {"PUBLIC_LAST_SNAPSHOT": 0.1, "PUBLIC_KILL": 0.49, "PUBLIC_SIGTERM": 1.05}
     failures = {name: int(share * passes) for name, share in shares.items()}
     command = f"seamark run --standalone --auto-resume --max-restarts 1 {words}"
-    codes = [run(home, command, **failures)]
+
+    def run_job(pauses: list[int], **variables) -> int:
+        if not colleague:
+            return run(home, command, **variables)
+        variables[ROOM] = math.ceil(COPIES * state_megabytes(training, plain))
+        variables["PUBLIC_PAUSES"] = " ".join(map(str, pauses))
+        colleague.move_in()
+        code = run(home, command, colleague.work, **variables)
+        colleague.check_after_job()
+        return code
+
+    new_machine(training, home)
+    # The second pause is in the steps that the kill repeats.
+    codes = [run_job([int(share * passes) for share in (0.06, 0.3, 0.8)], **failures)]
     if codes == [STOPPED]:
         if training.moves:
-            shutil.rmtree(disturbed / "work")
-            shutil.rmtree(disturbed / "home")
-        codes.append(run(home, command))
+            new_machine(training, home)
+        codes.append(run_job([(disturbed / "passes").stat().st_size + 3]))
+    return codes, failures["PUBLIC_KILL"]
+
+
+def state_megabytes(training: Training, plain: Path) -> float:
+    """The size of one copy of the state."""
+    return training.state_megabytes or max(map(int, (plain / "state").read_text().split())) / 2**20
+
+
+def judge_room(terminal: str) -> tuple[bool, str]:
+    """Returns whether the limit has left the host only one copy, and a line for the report."""
+    if not (room := ROOM_FOR_ONE.search(terminal)):
+        return False, "the host has not had room for exactly one copy: use a larger model, or set state_megabytes"
+    state = int(room[1]) / 2
+    return True, f"the state has {state:.0f} MB, and the host has room for {int(room[2]) / state:.2f} copies"
+
+
+def try_training(training: Training, home: Path) -> tuple[bool, str]:
+    """Returns whether it is right, and a report. An undisturbed run that is in ``home`` already is used again."""
+    plain, disturbed = home / "plain", home / "now"
+    colleague = Colleague(disturbed) if training.moves and training.crowded else None
+    # This process imports the packages too, when it reads their checkpoints.
+    os.environ.update(OFFLINE | dict.fromkeys(["YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME"], str(home / "data")))
+    os.environ["WANDB_MODE"] = "offline" if colleague else "disabled"
+    shutil.rmtree(disturbed, ignore_errors=True)
+    if not plain.exists():
+        (home / "data").mkdir(parents=True, exist_ok=True)
+        training.make_inputs(home / "data")
+        new_machine(training, home)
+        if run(home, training.command, PUBLIC_MEASURES=1):
+            return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-6000:]}"
+        disturbed.rename(plain)
+    codes, killed_pass = run_with_failures(training, home, colleague)
     terminal = (disturbed / "terminal").read_text(errors="replace")
-    notes = dict.fromkeys(
-        re.findall(
-            r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*",
-            terminal,
-            re.MULTILINE,
-        )
-    )
-    expected, found = results(plain, training.curves), results(disturbed, training.curves)
+    expected = results(plain, training.curves)
+    found = results(disturbed, training.curves, colleague.names if colleague else ())
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
     if training.named and training.named[1] in terminal:
         differing = [name for name in differing if training.named[0] not in name]
+    passes = (plain / "passes").stat().st_size
     repeated = (disturbed / "passes").stat().st_size - passes
-    lines = [f"exit codes {codes}; {repeated} of {passes} backward passes repeated; {len(expected)} values", *notes]
+    has_resumed = (0.25 * passes if training.moves else 0) <= repeated < killed_pass
+    is_right = codes == [STOPPED, 0] and not differing and has_resumed
+    lines = [
+        f"exit codes {codes}; {repeated} of {passes} backward passes repeated; "
+        f"{len(differing)} of {len(expected)} values differ"
+    ]
+    if colleague:
+        is_tight, room = judge_room(terminal)
+        is_right = is_right and is_tight and not colleague.harm
+        lines += [room, *sorted(colleague.harm)]
+    lines += dict.fromkeys(NOTES.findall(terminal))
     lines += [f"{name}: {found.get(name)} instead of {expected.get(name)}" for name in differing[:8]]
-    has_resumed = (0.25 * passes if training.moves else 0) <= repeated < failures["PUBLIC_KILL"]
-    return codes == [STOPPED, 0] and not differing and has_resumed, "\n  ".join(lines)
+    return is_right, "\n  ".join(lines)
