@@ -120,7 +120,9 @@ class Manager:
         lighthouse_heartbeat_interval_seconds: the time between two heartbeats.
         lighthouse_join_timeout_seconds: how long a quorum waits for a replica group that sends heartbeats but does not
             join; if None, the lighthouse's join timeout.
-        timeout: for collectives. quorum_timeout: for ``start_quorum``. connect_timeout: to reach stores and managers.
+        timeout: the time limit of collectives.
+        quorum_timeout: the time limit of ``start_quorum``.
+        connect_timeout: the time limit for reaching stores and managers.
         init_sync: at step 0 all replica groups load the state of the same group.
         max_retries: how many steps in a row may fail to commit; None for any number.
         job: the name of this run at the lighthouse, equal for all its replica groups.

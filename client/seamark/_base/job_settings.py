@@ -1,6 +1,6 @@
 """Declares each environment variable by which a user configures a job.
 
-``scripts/settings-page.py`` writes the manual's tables from these declarations. Fork servers load this module by its
+``scripts/generate_docs.py`` writes the manual's tables from these declarations. Fork servers load this module by its
 path, so its imports are relative.
 """
 

@@ -1,6 +1,6 @@
 """The table of everything that Seamark patches or hooks in a training process.
 
-``scripts/patch-list.py`` writes docs/internals/patches.md from it. Tests compare it with the source and with a running
+``scripts/generate_docs.py`` writes docs/internals/patches.md from it. Tests compare it with the source and a running
 job, so a patch without a row fails them.
 """
 

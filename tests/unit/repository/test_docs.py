@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import generate_docs
 import host_plans
 from support.checkout import ROOT
 
@@ -45,6 +46,11 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
     search = ["grep", "-rIoE", r"\bdocs/[a-z/-]+\.md", *tops]
     named = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     assert [line for line in named if not (ROOT / line.rpartition(":")[2]).exists()] == []
+
+
+def test_the_generated_pages_are_up_to_date() -> None:
+    stale = [str(page.relative_to(ROOT)) for page in generate_docs.stale_pages()]
+    assert stale == [], "run scripts/generate_docs.py"
 
 
 def test_the_table_of_host_plans_is_what_the_rule_computes() -> None:

@@ -1,4 +1,4 @@
-"""The table of patches agrees with the source and with the manual.
+"""The table of patches agrees with the source.
 
 ``tests/integration/auto_resume/test_patches.py`` compares it with a running job, which also finds plain assignments.
 """
@@ -6,17 +6,16 @@
 from __future__ import annotations
 
 import ast
-import runpy
 from collections.abc import Iterator
 
 import pytest
 
+from generate_docs import source_of
 from seamark._base.patch_table import PERMANENT, REGISTERED, TEMPORARY
 from support.checkout import ROOT
 from support.patch_targets import names_in
 
 ROWS = (*PERMANENT, *TEMPORARY, *REGISTERED)
-SCRIPT = runpy.run_path(str(ROOT / "scripts/patch-list.py"))
 ANY_NAME = "a computed name"
 
 
@@ -42,14 +41,14 @@ def attributes_in(targets: str) -> set[str]:
 
 def test_each_patch_in_the_source_has_a_row() -> None:
     listed = {
-        (ROOT / SCRIPT["source_of"](row), name)
+        (ROOT / source_of(row), name)
         for row in (*PERMANENT, *TEMPORARY)
         for name in (*attributes_in(row.targets), ANY_NAME)
     }
     files = (path for top in ("client", "daemons") for path in (ROOT / top).rglob("*.py"))
     texts = {path: text for path in files if "patching import" in (text := path.read_text())}
     found = {(path, name) for path, text in texts.items() for name in patched_names(text)}
-    assert found - listed == set(), "add these to client/seamark/_base/patch_table.py, and run scripts/patch-list.py"
+    assert found - listed == set(), "add these to _base/patch_table.py, and run scripts/generate_docs.py"
 
 
 def test_each_row_names_a_file_that_mentions_its_targets() -> None:
@@ -58,15 +57,11 @@ def test_each_row_names_a_file_that_mentions_its_targets() -> None:
     stale = [
         (row.module, name)
         for row in ROWS
-        for text in [(ROOT / SCRIPT["source_of"](row)).read_text()]
+        for text in [(ROOT / source_of(row)).read_text()]
         for name in attributes_in(row.targets)
         if name not in text and row.module not in exempt
     ]
     assert stale == []
-
-
-def test_the_manual_has_the_current_table() -> None:
-    assert SCRIPT["PAGE"].read_text() == SCRIPT["page"](), "run scripts/patch-list.py"
 
 
 @pytest.mark.parametrize(

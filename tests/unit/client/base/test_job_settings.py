@@ -2,14 +2,12 @@
 
 import math
 import re
-import runpy
 
 import pytest
 
 from seamark._base import job_settings
 from seamark._base.job_settings import SETTINGS, checked_settings
 from seamark._base.setting_types import Duration, Switch
-from support.checkout import ROOT
 
 
 def of_type(kind):
@@ -70,8 +68,3 @@ def test_the_values_of_a_variable(name, good, bad, monkeypatch):
     for text in bad:
         with pytest.raises(ValueError, match=re.escape(f"{setting}={text} is not") + ".*: set it to"):
             setting.read({setting.name: text})
-
-
-def test_the_manual_has_the_declarations():
-    script = runpy.run_path(str(ROOT / "scripts/settings-page.py"))
-    assert script["PAGE"].read_text() == script["page"](), "run scripts/settings-page.py"
