@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
+import itertools
 import re
 import textwrap
 from collections.abc import Iterator
@@ -236,6 +238,18 @@ def described(path: str, module: str, node: Definition, level: int) -> Iterator[
         is_listed = name in MEMBERS or (member in node.body and not HELPERS.fullmatch(each))
         if is_listed and isinstance(member, ast.FunctionDef) and ast.get_docstring(member):
             yield from described(f"{name}.{each}", home, member, level + 1)
+        elif name in MEMBERS and isinstance(member, ast.AnnAssign):
+            yield f"{'#' * (level + 1)} `{name}.{each}`"
+            yield fenced(parameter(home, each, member.annotation))
+            yield from markdown(field_docstring(node, member))
+
+
+def field_docstring(node: ast.ClassDef, field: ast.AnnAssign) -> str:
+    """The string that follows a field of a class."""
+    for statement, following in itertools.pairwise(node.body):
+        if statement is field and isinstance(following, ast.Expr):
+            return inspect.cleandoc(ast.literal_eval(following.value))
+    return ""
 
 
 def definitions(module: str, names: list[str], prefix: str) -> Iterator[str]:

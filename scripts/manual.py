@@ -32,10 +32,7 @@ ELSEWHERE = {
     "docs/compatibility.md": "internals",
     "docs/frameworks.md": "train",
     "tests/gpu/simulator/README.md": "internals",
-    **{
-        f"docs/train/{page}.md": "data"
-        for page in ("checkpoints", "in-process", "live-state", "replicas", "track", "without-daemons")
-    },
+    **{f"docs/train/{page}.md": "data" for page in ("in-process", "live-state", "replicas", "track")},
 }
 """The parts of the pages that are not in the folder of their part."""
 CONTENTS = "docs/README.md"

@@ -167,7 +167,7 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
     A worker reads at most 512 shards ahead.
 
     If ``load`` raises an exception, the shard fails at this batch: the coordinator decides what happens to it
-    (docs/data/retries.md), and the worker continues with another shard. If this host is preempted or drained, the
+    (docs/data/shards.md), and the worker continues with another shard. If this host is preempted or drained, the
     DataLoader raises ``HostLeaves``, a ``SystemExit`` with code 143.
 
     Args:

@@ -1,4 +1,4 @@
-"""The kinds of failure, which differ in how they are retried (docs/data/retries.md).
+"""The kinds of failure, which differ in how they are retried (docs/data/shards.md).
 
 A worker classifies the exception that it raised, and the coordinator applies the retry policy for that kind.
 """

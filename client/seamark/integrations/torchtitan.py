@@ -1,9 +1,11 @@
-"""Resumes torchtitan's trainer from its latest snapshot after a failure, without ``seamark run --auto-resume``::
+"""Resumes torchtitan's trainer from its latest snapshot after a failure.
 
-from seamark.integrations.torchtitan import enable_auto_resume
+    from seamark.integrations.torchtitan import enable_auto_resume
 
-enable_auto_resume()
-config.build().train()
+    enable_auto_resume()
+    config.build().train()
+
+``seamark run --auto-resume`` does the same for an unchanged script.
 """
 
 from __future__ import annotations

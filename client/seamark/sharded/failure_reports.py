@@ -19,7 +19,7 @@ LINGER_MS = 500
 def report_failure(kind: str, batch: int | Batch | None = None, text: str = "") -> None:
     """Report the kind of failure that is about to end this process or its iteration.
 
-    The coordinator trusts this more than any other evidence (docs/data/retries.md). Seamark reports uncaught exceptions
+    The coordinator trusts this more than any other evidence (docs/data/shards.md). Seamark reports uncaught exceptions
     by itself, so this is for what only your script knows::
 
         if not numbers_are_finite(batch):

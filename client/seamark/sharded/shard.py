@@ -217,7 +217,7 @@ class Shard:
         Args:
             error: the exception, or a description of the failure.
             batch: the batch that failed; by default the latest one from ``batches``.
-            kind: the kind of failure (docs/data/retries.md), to override the kind inferred from ``error``.
+            kind: the kind of failure (docs/data/shards.md), to override the kind inferred from ``error``.
 
         Returns:
             False if the lease has ended.

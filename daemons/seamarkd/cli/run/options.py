@@ -137,7 +137,7 @@ _OPTIONS = (
         "--resume/--no-resume",
         default=None,
         help="Continue with the shards that the last run of this name left, or begin again with all shards. Default: "
-        "continue if --independent is given and the last run did not succeed (docs/data/resuming.md).",
+        "continue if --independent is given and the last run did not succeed (docs/data/shards.md).",
     ),
     click.option(
         "--books",

@@ -1,4 +1,4 @@
-"""Finds the kind of a shard's failure from the evidence (docs/data/retries.md).
+"""Finds the kind of a shard's failure from the evidence (docs/data/shards.md).
 
 Pure. ``retry.py`` decides what to do about each kind. The evidence is tried in this order, and the first that tells
 something decides:

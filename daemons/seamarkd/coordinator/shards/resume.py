@@ -1,4 +1,4 @@
-"""What a run resumes from the previous run of the same name, and when it refuses to (docs/data/resuming.md).
+"""What a run resumes from the previous run of the same name, and when it refuses to (docs/data/shards.md).
 
 ============================  =======================================  ===================
 the previous run              ``--independent``                        any other job

@@ -1,4 +1,4 @@
-"""Decides what happens to a shard after a failure: retry it, leave out a batch, or give it up (docs/data/retries.md).
+"""Decides what happens to a shard after a failure: retry it, leave out a batch, or give it up (docs/data/shards.md).
 
 Pure: ``decide`` maps a failure and the shard's budgets to an action and the new budgets. It returns the time of a retry
 and does not wait. Each kind of failure has its own budget, so that fifty preemptions leave the other budgets untouched:
