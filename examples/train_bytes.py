@@ -54,7 +54,7 @@ def train(call: seamark.CallWrapper) -> str:
         torch.cuda.set_device(device)
     dist.init_process_group(backend)
     rank = dist.get_rank()
-    # After a fault, from the memory of the ranks that live. Otherwise from the newest checkpoint, if there is one.
+    # After a failure, from the memory of the ranks that live. Otherwise from the newest checkpoint, if there is one.
     live = call.live(build, options.checkpoint_dir, every=options.checkpoint_every)
     # Without find_unused_parameters, DDP sums in another order after its first step: a resumed run gets other bits.
     ddp = nn.parallel.DistributedDataParallel(live.model, find_unused_parameters=True)

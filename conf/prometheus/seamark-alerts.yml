@@ -40,7 +40,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No {{ $labels.job }} leads. Training goes on, but no fault is recovered."
+          summary: "No {{ $labels.job }} leads. Training goes on, but no failure is recovered."
           runbook: "Run seamark status on the head, and read the daemon's log. With several heads, check their PostgreSQL."
 
       - alert: SeamarkDaemonDown
@@ -92,7 +92,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A fault would cost job {{ $labels.job_name }} more steps than it should."
+          summary: "A failure would cost job {{ $labels.job_name }} more steps than it should."
           runbook: "seamark status says whether its snapshots, their copies or its saves have stopped, and why."
 
       - alert: SeamarkResumeDiffers
@@ -116,8 +116,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "There were more than 20 faults within an hour."
-          runbook: "seamark status shows the faults of each node. Run seamark drain on a node that has most of them."
+          summary: "There were more than 20 failures within an hour."
+          runbook: "seamark status shows the failures of each node. Run seamark drain on a node that has most of them."
 
       - alert: SeamarkSlowRecovery
         expr: increase(seamark_recovery_seconds_sum[1h]) / increase(seamark_recovery_seconds_count[1h]) > 180
@@ -157,7 +157,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The lighthouse is late by {{ $value | humanizeDuration }}, so it notices faults late."
+          summary: "The lighthouse is late by {{ $value | humanizeDuration }}, so it notices failures late."
           runbook: "Look for programs that keep the head's processors busy, and move them to another host."
 
       - alert: SeamarkDiskFull

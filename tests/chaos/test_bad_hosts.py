@@ -85,6 +85,8 @@ def test_a_script_that_crashes_on_rank_1_anywhere_leaves_no_node_in_quarantine(
         job = run(hosts, "faulty", kind, "rank-1", "--max-restarts", "3")
         first, *_, last = crashes = lines(hosts, "faulty", "crashes")
         assert (job["state"], crashes.count(first)) == ("FAILED", 3), hosts.logs()
-        assert f"the cause is the script or its data, not a host: the fault came again on node {last}" in job["result"]
+        assert (
+            f"the cause is the script or its data, not a host: the failure came again on node {last}" in job["result"]
+        )
         assert job["result"].endswith(f"so {first} is cleared")
         assert (quarantined(hosts), hosts.status()["problems"]) == ({}, [])

@@ -79,7 +79,9 @@ def is_named(path: str, notes: Collection[str]) -> bool:
     if path.endswith(".pt") and is_named(path.replace(".pt", ".tmp"), unfinished):
         return True
     path = re.sub(r"(\.log)\.\d+$", r"\1", path)
-    pattern = rf"(?<![\w.-]){re.escape(path)}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
+    # The note that several ranks share has a star for the rank.
+    name = re.sub(r"\d+", lambda number: rf"(?:{number[0]}|\*)", re.escape(path))
+    pattern = rf"(?<![\w.-]){name}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
     return any(re.search(pattern, DATES.sub("TIME", note)) for note in notes)
 
 

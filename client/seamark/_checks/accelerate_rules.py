@@ -47,12 +47,12 @@ class AccelerateRules:
             return
         if (kind := accelerator["distributed_type"].value) in SHARDING and not self._state.is_sharded:
             raise WrongAccelerateLoop(
-                f"Accelerate's {kind} replaces the parameters that build() has returned, so a fault would lose the "
+                f"Accelerate's {kind} replaces the parameters that build() has returned, so a failure would lose the "
                 "trained weights: turn it off. Live state works with DDP, and with torch's fully_shard in build()"
             )
         if not self.settings["GradientState"].get("sync_gradients", True):
             raise WrongAccelerateLoop(
-                f"step {step} ends while accelerator.accumulate() is accumulating gradients, which a fault would "
+                f"step {step} ends while accelerator.accumulate() is accumulating gradients, which a failure would "
                 "delete: take batches in one step until accelerator.sync_gradients is true, and then call "
                 "live.commit()"
             )
@@ -79,5 +79,5 @@ class AccelerateRules:
         if self._state.optimizer_steps != self._optimizer_steps and not updated:
             raise WrongAccelerateLoop(
                 f"with fp16, accelerator.backward() scales the gradients, but the optimizer of step {step} has not "
-                f"used a GradScaler that survives a fault: {PORT}"
+                f"used a GradScaler that survives a failure: {PORT}"
             )

@@ -42,7 +42,7 @@ class IdleParameters:
         own = [name for name, value in changed.items() if all(rank.get(name) != value for rank in told)]
         for name in next(filter(None, gather(own[:1])), ()):
             raise ChangeOutsideCommit(
-                f"{name} was changed between call.live() and step {step}. After a fault that code runs again, and "
+                f"{name} was changed between call.live() and step {step}. After a failure that code runs again, and "
                 "would change the trained weights: load or initialise weights in build(), and pass later changes to "
                 "live.commit()"
             )

@@ -104,7 +104,7 @@ class StepChecks:
         self._check_parameters(step)
         if changed := self._state.settings.changed():
             raise ChangeOutsideCommit(
-                f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the "
+                f"{changed} was changed after live.commit(), at step {step}, which a failure would undo: pass the "
                 "function that changes it to commit, such as live.schedule.step"
             )
         self._name_changed_values()
@@ -115,20 +115,20 @@ class StepChecks:
         """Warns about stateful objects that the run has used but that ``build`` does not return."""
         for kind in (type(found).__name__ for found in self._in_function.changed()):
             tell_user(
-                f"the loop changes {with_article(kind)} that build() does not return, so a fault resets it: make it "
+                f"the loop changes {with_article(kind)} that build() does not return, so a failure resets it: make it "
                 "in build(), return it with the others, and change it in live.commit()"
             )
         for name, inner in _unsaved_inner_optimizers(self._state):
             tell_user(
-                f"{name}.state_dict() leaves out the state of the {type(inner).__name__} inside it, so a fault resets "
-                "that: return it from build() too, under a name of its own"
+                f"{name}.state_dict() leaves out the state of the {type(inner).__name__} inside it, so a failure "
+                "resets that: return it from build() too, under a name of its own"
             )
         for ddp in wrappers_of(self._state.all_parameters()):
             for state in hook_states(ddp):
                 if not isinstance(state, dist.ProcessGroup | None) and not self._state.has(state):
                     tell_user(
-                        f"a fault resets the {type(state).__name__} of DDP's communication hook, so the result may "
-                        "then differ from that of a run without faults"
+                        f"a failure resets the {type(state).__name__} of DDP's communication hook, so the result may "
+                        "then differ from that of a run without failures"
                     )
 
     def large_objects(self) -> dict[str, Any]:
@@ -184,7 +184,7 @@ class StepChecks:
         changed = [name for name, now in self._present_values().items() if now != self._values.get(name, now)]
         for name in {name.partition(".")[0]: name for name in reversed(changed)}.values():
             tell_user(
-                f"{name} was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
+                f"{name} was changed outside of live.commit(), which a failure may repeat or leave out: pass the "
                 "function that changes it to commit"
             )
 
@@ -217,7 +217,7 @@ class LeftGradients:
         if any(self._state.steps_of_optimizers[name] != self._steps.get(name, 0) for name in self._left):
             self._commits = WATCHED_STEPS
             tell_user(
-                "a step adds to gradients of the step before, which a fault would delete: pass "
+                "a step adds to gradients of the step before, which a failure would delete: pass "
                 "live.optimizer.zero_grad to live.commit(). To accumulate gradients, call backward() several times in "
                 "one step"
             )
@@ -265,7 +265,7 @@ def check_owners(state: TrainingState, updates: Updates) -> None:
 
 def _not_returned(kind: str) -> str:
     return (
-        f"live.commit() changes {with_article(kind)} that build() does not return: after a fault its state would be "
+        f"live.commit() changes {with_article(kind)} that build() does not return: after a failure its state would be "
         f"lost. Make the {kind} in build(), and return it with the others"
     )
 

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from seamark._base import urls
 from seamark._base.aborts import RunRefused
+from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batch, Batches, Epoch
@@ -55,7 +55,7 @@ class PendingState:
         self._objects, self._has_weights = objects, False
         self._where = run.training.directory if source == "disk" else "the snapshot in host memory"
         if run.is_of_parent and run.parent:
-            self._where = urls.relative(run.parent[0])
+            self._where = shown_path(run.parent[0])
         if not found.is_snapshot and "parts" not in self.saved:
             raise RunRefused(
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "

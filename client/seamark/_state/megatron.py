@@ -39,7 +39,7 @@ UNTESTED_SETTINGS = {
     "cuda_graph_impl": "CUDA graphs",
     "context_parallel_size": "context parallelism",
 }
-MAY_DIFFER = "after a fault the result may differ from that of an undisturbed run, because "
+MAY_DIFFER = "after a failure the result may differ from that of an undisturbed run, because "
 
 
 def is_from(thing: object, package: str = "megatron.") -> bool:

@@ -219,7 +219,7 @@ class OwnState:
             tell_user(
                 f"{', '.join(large)} is not copied in each step, because it has more than {LIMIT >> 20} MB or objects "
                 "other than tensors and plain data. Changes outside of live.commit() were therefore not rolled back "
-                "after the fault, and a replacement process gets another rank's value"
+                "after the failure, and a replacement process gets another rank's value"
             )
         return all(history.latest == Moment.BEGIN.at(step) for history in told)
 

@@ -422,7 +422,7 @@ class Restarter:
         Call it before freeing any tensor, because a hanging abort blocks deallocation too.
         """
         if gpu.is_used() and not gpu.finishes_within(GPU_STUCK_AFTER):
-            log.error("the GPU reports an error, or is still busy %g s after the fault", GPU_STUCK_AFTER)
+            log.error("the GPU reports an error, or is still busy %g s after the failure", GPU_STUCK_AFTER)
             self._exit_without_gpu()
 
     def _begin_user_abort(self, iteration: int) -> None:
@@ -532,7 +532,7 @@ class Restarter:
 def _name_old_nccl() -> bool:
     """Warns and returns True if this process uses an NCCL version that is too old to be aborted."""
     if why := nccl.why_too_old():
-        tell_user(f"{why}: each fault restarts all processes")
+        tell_user(f"{why}: each failure restarts all processes")
     return bool(why)
 
 

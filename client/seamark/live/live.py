@@ -87,7 +87,9 @@ class Live:
     def __setattr__(self, name: str, value: object) -> None:
         kept = self.__dict__.get("_kept")
         if kept and name in kept.own.values and value is not kept.state.objects.get(name):
-            raise AttributeError(f"live.{name} can't be replaced, because a fault would undo that: change it in place")
+            raise AttributeError(
+                f"live.{name} can't be replaced, because a failure would undo that: change it in place"
+            )
         super().__setattr__(name, value)
 
     @property
@@ -275,7 +277,7 @@ class Live:
             raise TypeError("live.commit() takes functions: pass live.optimizer.step, not live.optimizer.step()")
         if not updates and self.state.gradients():
             raise RuntimeError(
-                f"live.commit() got no functions, but step {self.step} has gradients, which a fault would delete: to "
+                f"live.commit() got no functions, but step {self.step} has gradients, which a failure would delete: to "
                 "accumulate gradients, call backward() several times in one step. To skip a step, don't commit it"
             )
         self._commit(updates, skips=False)

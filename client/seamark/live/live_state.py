@@ -275,7 +275,7 @@ class LiveState(CommittedState):
         if _collectives_begun() != before:
             raise RuntimeError(
                 f"step {self.step}: a function in live.commit() has communicated with other ranks, which can't be "
-                "repeated after a fault: call it before commit"
+                "repeated after a failure: call it before commit"
             )
         self.updates, self.after_loop = (), None
         self.state.buffers.keep()

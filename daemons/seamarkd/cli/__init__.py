@@ -9,5 +9,6 @@
 A package may import those below it, but ``run`` and ``show`` never import each other. ``control`` has cancel, fail,
 drain, undrain and forget, ``keys`` has seamark keys, and ``checkpoints`` has seamark checkpoints. Several commands
 share ``options``, ``rank_logs`` (follows the logs of all hosts), ``job_history`` (stores the history of a run's jobs)
-and ``records`` (reads the database if no coordinator answers).
+and ``records`` (reads the database if no coordinator answers). ``help_pages`` makes ``--help`` and ``--help-all``, and
+``terminal`` says whether a status line can be drawn.
 """

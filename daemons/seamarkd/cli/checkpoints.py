@@ -9,7 +9,6 @@ import json
 import math
 import os
 import re
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,6 +27,7 @@ from seamark._base.shortening import listed
 from seamark.checkpointing.marks import CheckpointError
 from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
+from seamarkd.cli.terminal import can_redraw
 from seamarkd.common.counts import counted
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
 from seamarkd.remote.errors import CommandError
@@ -267,7 +267,7 @@ def _script_of(place: str) -> str:
 
 @contextlib.contextmanager
 def _progress(title: str, size: int) -> Iterator[Callable[[int], None]]:
-    done, shown_at, is_terminal = 0, time.monotonic(), sys.stderr.isatty()
+    done, shown_at, is_terminal = 0, time.monotonic(), can_redraw()
 
     def advance(more: int) -> None:
         nonlocal done, shown_at

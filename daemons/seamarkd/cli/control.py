@@ -152,8 +152,8 @@ def forget(nodes: tuple[str, ...], config: Path | None) -> int:
     """Removes lost nodes that will not come back.
 
     seamark status reports a lost node, and exits with 1, until the node is back or is removed here. The number of its
-    faults is removed, too. A node that sends heartbeats is not removed: to take it out of the cluster, run seamark down
-    on its host. A removed node that comes back is a new one.
+    failures is removed, too. A node that sends heartbeats is not removed: to take it out of the cluster, run seamark
+    down on its host. A removed node that comes back is a new one.
 
     \b
     Examples:

@@ -89,3 +89,8 @@ def is_planned(failure: Failure) -> bool:
     """Whether an interruption was planned rather than a fault, such as a rank joining or leaving a draining host."""
     drains = failure.cause.kind == "node" and failure.detector not in (*LOST_NODE, CUT_OFF)
     return failure.cause.kind in PLANNED or drains or is_drill(failure.cause)
+
+
+def kind_in_words(failure: Failure) -> str:
+    """Says whether a member is lost, or has failed and still runs."""
+    return "failed" if failure.kind == "faulted" else failure.kind

@@ -75,7 +75,7 @@ def segments(incident: Incident) -> list[Segment]:
         ("state transferred", last(everyone, lambda own: own.state_ready)),
     ]
     moments: list[tuple[str, tuple[float, int | None]]] = [
-        ("fault detected", (opened if culprit.occurred_at >= 0 or incident.standstill else -1.0, None)),
+        ("failure detected", (opened if culprit.occurred_at >= 0 or incident.standstill else -1.0, None)),
         ("failure published", (published, None)),
         ("ranks notified", last(kept, lambda own: own.told)),
         ("groups aborted", last(kept, lambda own: own.aborted)),

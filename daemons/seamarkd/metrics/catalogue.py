@@ -84,13 +84,13 @@ COORDINATOR = (
         "seamark_restarts_total", "Restarts of jobs, in the same processes (function) or of all processes,", "scope"
     ),
     _counter("seamark_incidents_total", "Failures and planned restarts by what has followed them. Counted", "outcome"),
-    _counter("seamark_faults_total", "Faults by cause. One fault can stop many ranks. Counted", "cause"),
+    _counter("seamark_faults_total", "Failures by cause. One failure can stop many ranks. Counted", "cause"),
     Metric(
         "seamark_recovery_seconds",
         "histogram",
-        "Time from the last step before a fault, or else from the fault, until the ranks have done their next step.",
+        "Time from the last step before a failure, or else from the failure, until the ranks' next step is done.",
     ),
-    _counter("seamark_repeated_steps_total", "Finished steps that were computed again after faults"),
+    _counter("seamark_repeated_steps_total", "Finished steps that were computed again after failures"),
     _counter(
         "seamark_resume_checks_total",
         "Checks of resumes, by outcome (identical, close, incomplete, differs or not_checked),",

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterable
 
+from seamark._base.shortening import listed
 from seamark.protocol import cause_codes
 from seamark.protocol.messages import (
     ALL_RESTARTED,
@@ -17,7 +19,7 @@ from seamark.protocol.messages import (
     Incident,
     Incidents,
 )
-from seamarkd.common.detectors import LOST_NODE, bad_step_in, code_of, is_bad_step, is_drill, is_planned
+from seamarkd.common.detectors import LOST_NODE, bad_step_in, code_of, is_bad_step, is_drill, is_planned, kind_in_words
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
 
@@ -33,14 +35,29 @@ OUTCOME_WORDS = {
 }
 
 
-def describe(failure: Failure) -> str:
-    """Describes a failure in one line. Planned joins and departures, and bad-step rollbacks, blame no rank."""
+def describe(failure: Failure, *alike: Failure) -> str:
+    """Describes a failure in one line, together with those that other ranks have had ``alike``.
+
+    Planned joins and departures, and bad-step rollbacks, blame no rank.
+    """
     text = first_line(failure.cause.text)
     if is_bad_step(failure.cause):
         return f"{A_BAD_STEP}{bad_step_in(text)}"
     if failure.cause.kind == "joined" or is_drill(failure.cause):
         return text
-    return f"{subject_of(failure)} {'leaves' if is_planned(failure) else failure.kind}: {text}"
+    verb = kind_in_words(failure)
+    if is_planned(failure):
+        verb = "leave" if alike else "leaves"
+    return f"{subject_of(failure, *alike)} {verb}: {text}"
+
+
+def grouped(failures: Iterable[Failure]) -> list[list[Failure]]:
+    """Groups the failures of ranks that differ only in their rank and node, in the order of each group's first one."""
+    groups: dict[tuple[str, str, str], list[Failure]] = {}
+    for failure in failures:
+        other_member = failure.member if failure.rank < 0 else ""
+        groups.setdefault((failure.kind, failure.cause.text, other_member), []).append(failure)
+    return list(groups.values())
 
 
 def further_failures(incident: Incident) -> list[Failure]:
@@ -73,10 +90,12 @@ def has_phases(incident: Incident) -> bool:
     return incident.next_iteration >= 0 and incident.outcome not in (ENDED_THE_JOB, OVERTAKEN)
 
 
-def subject_of(failure: Failure) -> str:
-    """Names what failed: a rank and its node, the TCPStore service, or another member."""
+def subject_of(failure: Failure, *alike: Failure) -> str:
+    """Names what failed: ranks and their nodes, the TCPStore service, or another member."""
     if failure.rank >= 0:
-        return f"rank {failure.rank} on {failure.node}"
+        ranks = sorted({each.rank for each in (failure, *alike)})
+        nodes = dict.fromkeys(each.node for each in (failure, *alike))
+        return f"{'ranks' if len(ranks) > 1 else 'rank'} {listed(ranks)} on {listed(nodes)}"
     return "the TCPStore service" if failure.cause.kind == "store" else failure.member
 
 

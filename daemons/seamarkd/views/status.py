@@ -34,6 +34,7 @@ from seamark.protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
+from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import ENDED, first_line, workers_called
 from seamarkd.common.older_releases import coded_status
 from seamarkd.config.shared_suite import guest_id
@@ -520,8 +521,9 @@ def _replicas(report: Report, group: GroupStatus) -> Replicas:
     rows = []
     for failure in (event.failure for event in group.failures):
         reason, has_left = first_line(failure.cause.text), failure.cause.kind == "left"
-        rows.append(ReplicaRow(failure.member, "left" if has_left else failure.kind, None, reason, bad=not has_left))
+        state = "left" if has_left else kind_in_words(failure)
+        rows.append(ReplicaRow(failure.member, state, None, reason, bad=not has_left))
         if not has_left:
-            report.add("problem", f"job {group.job}: {failure.member} {failure.kind}: {reason}", group.job)
+            report.add("problem", f"job {group.job}: {failure.member} {state}: {reason}", group.job)
     rows += [ReplicaRow(member.member, "joined" if member.joined else "alive", member) for member in group.members]
     return Replicas(group.reason, rows[:MEMBERS_SHOWN], max(0, len(rows) - MEMBERS_SHOWN))

@@ -23,7 +23,15 @@ from seamarkd.common.older_releases import coded_status, with_outcomes
 from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
 from seamarkd.views.activity import KINDS_OF_RESTARTS, activity_of
 from seamarkd.views.checks import counts_line, notes_of, suspect_lines
-from seamarkd.views.failures import describe, first_check, further_failures, has_phases, subject_of, what_followed
+from seamarkd.views.failures import (
+    describe,
+    first_check,
+    further_failures,
+    grouped,
+    has_phases,
+    subject_of,
+    what_followed,
+)
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
 from seamarkd.views.protection import fault_cost, protection_facts, warnings
 from seamarkd.views.status import rank_row, worst_first
@@ -256,7 +264,7 @@ def _incident(incident: Incident, at: float | None) -> IncidentView:
         cause=describe(first),
         details="\n".join(first.cause.text.strip().splitlines()[1:]),
         check=first_check(first),
-        also=[*map(describe, further_failures(incident))],
+        also=[describe(*others) for others in grouped(further_failures(incident))],
         consequences=consequences[:CONSEQUENCES_SHOWN],
         more_consequences=len(consequences[CONSEQUENCES_SHOWN:]),
         duration=in_words(seconds) if rows else "",

@@ -37,7 +37,7 @@ def command(
     log_level: str | None,
     log_format: str | None,
 ) -> None:
-    """Show the nodes, jobs, faults and logs of the cluster in a read-only web UI.
+    """Show the nodes, jobs, failures and logs of the cluster in a read-only web UI.
 
     Without a cluster, it shows the newest job that runs on this host, and the next one after that has ended. For a job
     on several hosts, start it on the master.

@@ -89,7 +89,7 @@ def test_a_failed_save_leaves_nothing_that_hides_the_scripts_checkpoint(tmp_path
             disk.fill()
             hold.unlink()
             assert run.finish(200) == 1, run.text()
-            assert f"the script can't save to {disk.place}, because that disk is full" in run.text()
+            assert f"{disk.place.name}, because that disk is full" in run.text()
         assert not list(disk.view.glob("_seamark*/loop-1/snapshot_*"))
         disk.free()
         with training(tmp_path, disk, "never") as run:

@@ -109,7 +109,7 @@ def test_trainings_in_turn_get_their_own_states_and_the_child_of_a_rank_gets_non
     terminal = in_shell(tmp_path, f"{ALONE} first && {ALONE} second child")
     assert steps_of(tmp_path, "first") == [*range(10), *range(10)]
     assert steps_of(tmp_path, "second") == [*range(6), *range(5, 10)]
-    assert "a fault starts the whole command again, with its earlier trainings" in terminal
+    assert "a failure starts the whole command again, with its earlier trainings" in terminal
     plain = run_plainly(tmp_path / "plain", ["sh", "-c", f"{ALONE} second && {ALONE} child"])
     for name in ("second", "child"):
         assert (tmp_path / "out" / name).read_text() == (plain / name).read_text()

@@ -25,9 +25,7 @@ SCRIPT = PROGRAMS / "own_loops" / "on_ranks.py"
 def test_kills_and_a_sigterm_change_no_step(tmp_path: Path, kind: str, ranks: int) -> None:
     command, faults = [SCRIPT, kind], "backward:2,evaluation:4,update:8,term:10"
     terminal = train_with_faults(tmp_path, faults, command, ranks=ranks, code=143)
-    assert terminal.count("auto-resume is attached to the loop at on_ranks.py") == terminal.count("note:") == 1, (
-        terminal
-    )
+    assert terminal.count("/on_ranks.py:") == terminal.count("note:") == 1, terminal
     assert "to start again, remove" in train_with_faults(tmp_path, faults, command, ranks=ranks)
     plain = train_plainly(tmp_path / "plain", command, ranks=ranks)
     # The ranks stop one step after that of the SIGTERM. For three ranks this is the last, which has no snapshot.

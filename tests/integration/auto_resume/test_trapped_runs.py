@@ -71,5 +71,5 @@ def test_a_later_job_shows_the_cure_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize("fault", ["bug", "late bug"])
 def test_an_ordinary_bug_after_a_kill_is_not_blamed_on_the_restore(tmp_path: Path, fault: str) -> None:
     terminal, _ = failed_job(tmp_path, "custom", fault)
-    assert "faults without progress" in terminal
+    assert "failures without progress" in terminal
     assert not re.search(f"{TRAPPED}|SEAMARK_LEAVE_OUT|--from-scratch", terminal), terminal

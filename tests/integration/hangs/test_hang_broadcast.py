@@ -39,6 +39,6 @@ def test_listeners_and_events_name_the_job_and_the_incident_names_the_culprit(tm
             assert run.finish() == 0, run.text() + run.logs()
         events = map(json.loads, made.command("events", "job", "--json").splitlines())
         assert [event["failure"]["rank"] for event in events if event["event"] == "failure"] == [-1]
-        assert "job faulted: no rank makes progress" in made.command("events", "job")
+        assert "job failed: no rank makes progress" in made.command("events", "job")
         (incident,) = json.loads(made.command("why", "job", "--json"))["incidents"]
         assert incident["failures"][0]["rank"] == 1

@@ -126,7 +126,7 @@ def test_a_crash_runs_the_checks_and_the_job_leaves_a_host_that_fails_one(tmp_pa
         finally:
             run.close()
         bad = (tmp_path / "nodes").read_text().split()[0]
-        evidence = "after a fault of job job, a health check failed: fabric: link 3 of the fabric is down"
+        evidence = "after a failure of job job, a health check failed: fabric: link 3 of the fabric is down"
         assert f"node {bad} is in quarantine, and the job leaves it: {evidence}" in said
         assert made.problems().strip() == f"node {bad} is in quarantine: {evidence}"
         (tmp_path / "sick").unlink()

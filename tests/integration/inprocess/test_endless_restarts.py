@@ -75,7 +75,7 @@ def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: P
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "3", script=script) as run:
         assert run.finish() == 1, run.text() + run.logs()
         last = next(line for line in run.text().splitlines() if " failed: " in line and line.startswith("job "))
-    assert re.search(r"4 faults without .* it hangs: rank 1 .* different call [^;]*script.py:9 in train", last), last
+    assert re.search(r"4 failures without .* it hangs: rank 1 .* different call [^;]*script.py:9 in train", last), last
 
 
 OWN_CHECKPOINTS = """
@@ -114,9 +114,9 @@ train()
     ("way", "ending"),
     [
         ("resumes", r"succeeded: .* 10 restarts in process"),
-        ("begins again", r"5 faults without progress.*ValueError: always the same"),
-        ("saves again", r"4 faults without progress.*ValueError: at "),
-        ("crashes", r"faults without progress.*killed by SIGSEGV, at \S*script.py:24 in train"),
+        ("begins again", r"5 failures without progress.*ValueError: always the same"),
+        ("saves again", r"4 failures without progress.*ValueError: at "),
+        ("crashes", r"failures without progress.*killed by SIGSEGV, at \S*script.py:24 in train"),
     ],
 )
 def test_a_script_without_ping_ends_unless_it_resumes_from_new_saves(way: str, ending: str, tmp_path: Path) -> None:

@@ -75,7 +75,7 @@ def test_a_new_clone_runs_the_quickstart_and_the_example(tmp_path: Path, env: di
     # With this environment, scripts/install.sh finds all installed and downloads nothing.
     output = typed([clone.replace("URL", str(ROOT)), f"ln -s {sys.prefix} .venv", *others], tmp_path, env)
     assert "equal: the kills have not changed the result" in output
-    assert "auto-resume is attached to the loop at train_fsdp.py" in output
+    assert "auto-resume is attached to the loop at examples/train_fsdp.py" in output
 
 
 @pytest.mark.integration

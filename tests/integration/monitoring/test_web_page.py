@@ -186,7 +186,7 @@ def test_each_of_one_and_of_200_jobs_says_what_a_fault_would_cost(tmp_path: Path
             submit(0)
             look("/", f"{lines} == 1 && document.body.innerText.includes('Everything works')", "1-job")
             look("/jobs/job-0", "document.querySelectorAll('#protection polyline').length == 3", "job")
-            assert "A fault now repeats 1 step" in chromium.text()
+            assert "A failure now repeats 1 step" in chromium.text()
             submit(1, "--no-room")
             for number in range(2, 200):
                 submit(number)

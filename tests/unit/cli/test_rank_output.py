@@ -164,8 +164,8 @@ def test_a_traceback_is_printed_once_wherever_a_read_cuts_it() -> None:
     other = RAISED.replace(b"7", b"8")
     for cut in range(again.index(b"\n") + 1, len(again) + 1):
         tracebacks = Tracebacks()
-        first, held = tracebacks.split(RAISED + again[:cut])
-        second, held = tracebacks.split(held + again[cut:] + other)
+        first, held = tracebacks.split(RAISED + again[:cut], 0, 0.0)
+        second, held = tracebacks.split(held + again[cut:] + other, 0, 0.0)
         assert (first + second, held) == (RAISED + b"[rank1]: NameError: g (traceback as above)\n" + other, b"")
         assert tracebacks.has_shown("NameError: g")
 
@@ -173,12 +173,19 @@ def test_a_traceback_is_printed_once_wherever_a_read_cuts_it() -> None:
 def test_a_traceback_with_another_message_is_shortened_to_that_message() -> None:
     tracebacks = Tracebacks()
     other_class = RAISED.replace(b"NameError", b"KeyError")
-    shown, _ = tracebacks.split(RAISED + b"Original " + RAISED.replace(b": g", b": h") + other_class)
+    shown, _ = tracebacks.split(RAISED + b"Original " + RAISED.replace(b": g", b": h") + other_class, 0, 0.0)
     assert shown == RAISED + b"NameError: h (traceback as above)\n" + other_class
     assert tracebacks.has_shown("NameError: h")
+
+
+def test_the_same_exception_on_several_ranks_is_one_event() -> None:
+    tracebacks, short = Tracebacks(), b"NameError: g (traceback as above)\n"
+    moments = [(2, 0.0), (0, 0.1), (1, 0.2), (0, 3.0), (2, 3.1), (1, 60.0)]
+    shown = [tracebacks.split(RAISED + b"next\n", rank, now)[0].removesuffix(b"next\n") for rank, now in moments]
+    assert shown == [RAISED, b"", b"", short, b"", short]
 
 
 def test_the_traceback_of_a_bad_step_is_left_out() -> None:
     calls = b'[rank1]: Traceback (most recent call last):\n[rank1]:   File "t.py", line 3, in <module>\n'
     error = b"[rank1]: seamark.snapshots.verdicts.BadStep: step 3 has put NaN or inf into w\n"
-    assert Tracebacks().split(b"before\n" + calls + error + b"after\n") == (b"before\nafter\n", b"")
+    assert Tracebacks().split(b"before\n" + calls + error + b"after\n", 0, 0.0) == (b"before\nafter\n", b"")

@@ -48,7 +48,7 @@ def test_the_tables_fit_a_terminal_and_have_the_totals(by: By | None) -> None:
     assert max(map(len, text.splitlines())) <= 80, text
     assert "rank-hours" in text
     assert ["total", "25.7", "100.0"] in [line.split() for line in text.splitlines()], text
-    assert "0.1" in text.splitlines()[-1] if by else "4 faults cost 0.1 rank-hours" in text
+    assert "0.1" in text.splitlines()[-1] if by else "4 failures cost 0.1 rank-hours" in text
 
 
 @pytest.mark.parametrize(

@@ -20,10 +20,10 @@ from support.statuses import coordinator, drawn, job, lighthouse, member, replic
 
 
 def test_faults_and_times_are_shown_if_the_coordinator_knows_them() -> None:
-    assert "faults" not in drawn(coordinator(), lighthouse())
+    assert "failures" not in drawn(coordinator(), lighthouse())
     known = replace(coordinator(), nodes=[NodeStatus("n", 8, 2, software="seamark 1", state="up", since=9.0, faults=4)])
     (head, row) = [line for line in drawn(known, lighthouse()).splitlines() if line.startswith("n")]
-    assert head.split() == ["node", "slots", "used", "last", "beat", "faults", "since", "state"]
+    assert head.split() == ["node", "slots", "used", "last", "beat", "failures", "since", "state"]
     assert row.split()[4] == "4"
 
 

@@ -103,7 +103,7 @@ def shown(incidents: list[Incident]) -> str:
 
 def test_markup_and_control_characters_in_a_cause_are_printed_as_text() -> None:
     text = shown([incident(1, "ValueError: [/] [red]:x: \x1b]0;title\x07 \r\u202e\n#2 rank 1 on n lost: a row")])
-    assert r"rank 0 on n\x1b[2J[red] faulted: ValueError: [/] [red]:x: \x1b]0;title\x07 \r\u202e" in text
+    assert r"rank 0 on n\x1b[2J[red] failed: ValueError: [/] [red]:x: \x1b]0;title\x07 \r\u202e" in text
     assert "seen by [/]" in text
     assert not set("\x1b\x07\r\u202e") & set(text)
     assert "#2" not in text

@@ -132,7 +132,7 @@ def test_three_faults_replace_the_processes_and_the_fourth_ends_the_job(causes: 
     training = Training()
     assert training.until_given_up(*causes, steps=3) == 4
     assert (training.job.state, training.job.generation) == ("FAILED", 1)
-    assert training.job.ending.result == f"4 faults without progress, also in new processes; first cause: {named}"
+    assert training.job.ending.result == f"4 failures without progress, also in new processes; first cause: {named}"
 
 
 def test_the_traceback_of_the_first_exception_is_shown() -> None:

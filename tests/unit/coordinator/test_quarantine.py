@@ -205,7 +205,7 @@ def test_the_result_names_both_hosts_of_a_fault_that_follows_its_rank() -> None:
     crash(cluster, job, times=10)
     cluster.finish(job)
     assert job.ending.result == (
-        "all 2 ranks completed; the cause is the script or its data, not a host: the fault came again on node n2 "
+        "all 2 ranks completed; the cause is the script or its data, not a host: the failure came again on node n2 "
         "(rank 1 killed by SIGSEGV), so n1 is cleared"
     )
     assert (cluster.nodes_of(job), cluster.core.cluster.suspects) == (["n0", "n2"], {})
@@ -487,7 +487,7 @@ def test_status_metrics_and_events_have_the_evidence() -> None:
     cluster = DrivenCluster(3)
     job = cluster.submit("j", 2)
     crash(cluster, job, times=3)
-    assert job.texts.notes == [f"the job leaves node n1, to see whether its faults end: {EVIDENCE}"]
+    assert job.texts.notes == [f"the job leaves node n1, to see whether its failures end: {EVIDENCE}"]
     assert cluster.core.status(cluster.now, 1).nodes[1].state == "up"
     cluster.wait(5_000.0)
     node = cluster.core.status(cluster.now, 1).nodes[1]

@@ -223,7 +223,7 @@ def test_nothing_moves_if_a_firewall_may_block_the_agents(nodes: str, told: dict
     assert NotifyFollowers("job") in effects
     assert to_the_lighthouse(effects, MemberLost) == rosters(effects) == []
     assert (hosts.job.state, places(hosts)) == ("RUNNING", {0: "a", 1: "b"})
-    assert hosts.job.texts.notice == f"after a fault, a and b can't reach each other{FIREWALL}"
+    assert hosts.job.texts.notice == f"after a failure, a and b can't reach each other{FIREWALL}"
     assert hosts.reasons() == {}
     assert hosts.core.cluster.links == set(), "a restart uses the same nodes"
     hosts.now += PAUSE

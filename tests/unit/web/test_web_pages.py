@@ -116,7 +116,7 @@ def test_the_overview_of_a_healthy_suite_says_that_everything_works() -> None:
     Balanced(html)
     said = text_of(html)
     assert "Everything works 2 nodes, 4 of 8 slots in use" in said
-    assert "No faults since the lighthouse started" in said
+    assert "No failures since the lighthouse started" in said
 
 
 def test_what_is_wrong_comes_first_with_its_cause() -> None:

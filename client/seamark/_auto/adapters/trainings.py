@@ -31,6 +31,7 @@ from seamark._base.aborts import RunRefused
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
 from seamark._base.job_settings import SAME_RUN
 from seamark._base.shortening import run_with
+from seamark._base.shown_paths import shown_path
 from seamark._engine.pacing import Failures
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batch_digest import digest_of_batch
@@ -257,7 +258,7 @@ class RecordedTraining(TrainerRecord):
             barrier()
             tell_user(
                 f"Seamark has no complete state of this run, so the script has to start again, and can then load its "
-                f"own {os.path.relpath(path)}"
+                f"own {shown_path(path)}"
             )
             raise SystemExit(FAILED)
 
@@ -376,7 +377,7 @@ def _name_finished(name: str) -> None:
     if earlier := finished.latest(name):
         options = user_changes.resume_from_options(earlier)
         tell_user(
-            f"this command has finished a run before, which stays in {urls.relative(earlier)}. This job begins a new "
+            f"this command has finished a run before, which stays in {shown_path(earlier)}. This job begins a new "
             "one: --skip-if-finished would exit instead. To train the finished run further, stop this job. After that"
             + run_with(options),
             options=options,
@@ -384,7 +385,7 @@ def _name_finished(name: str) -> None:
 
 
 def _name_unused(directories: Iterable[str]) -> None:
-    if found := [*map(urls.relative, sorted(directories, key=directory.saved_at, reverse=True))]:
+    if found := [*map(shown_path, sorted(directories, key=directory.saved_at, reverse=True))]:
         options = user_changes.resume_from_options(found[0])
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "

@@ -13,11 +13,11 @@ from seamark._auto.record import directory
 from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
 from seamark._auto.record.parent import Parent
 from seamark._auto.run.script_run import ScriptRun
-from seamark._base import urls
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import RESUME_STEP, SKIP_STEPS
 from seamark._base.job_settings import SAME_RUN
 from seamark._base.shortening import listed, run_with
+from seamark._base.shown_paths import shown_path
 from seamark._base.step_ranges import parse_step_ranges
 from seamark._state.changes import change_of
 from seamark._state.schema import Metadata
@@ -35,7 +35,7 @@ SKIPPED = "skipped steps"
 
 def resume_from_options(run: str) -> tuple[str, ...]:
     """Returns the options of ``seamark run`` that start a new run from the state in ``run``."""
-    return "--resume-from", urls.relative(run)
+    return "--resume-from", shown_path(run)
 
 
 def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> None:
@@ -64,9 +64,9 @@ def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> 
 def _own_checkpoints(run: ScriptRun, stage: int) -> tuple[str, bool]:
     """Describes what the user has done with the script's checkpoints. Also returns whether that asks to go back."""
     edits = run.edits
-    if loaded := sorted(map(os.path.relpath, edits.loaded)):
+    if loaded := sorted(map(shown_path, edits.loaded)):
         return f"the edited script loads {some(loaded, ', ')}", edits.has_loaded_older()
-    deleted = [*map(os.path.relpath, edits.deleted_checkpoints())]
+    deleted = [*map(shown_path, edits.deleted_checkpoints())]
     # A new machine names the files that it lacks by itself.
     if not deleted or (run.travel and run.travel.has_arrived and not edits.is_new):
         return "", False
@@ -112,7 +112,7 @@ def apply_changes(
         if WEIGHTS in built:
             failed.append("the new seed or initialization, because the weights and the RNG state are the parent's")
     if own_rank() == 0:
-        start = f"this run starts from step {parent.step} of {urls.relative(parent.run)}"
+        start = f"this run starts from step {parent.step} of {shown_path(parent.run)}"
         tell_user(f"{start}. Changed: {'; '.join(changes)}" if changes else f"{start}, with the same settings")
     if files := sorted(os.path.normpath(path) for path in (*saved.get("updated_files", ()), *saved.get("streams", ()))):
         tell_user(f"these files of the parent are not taken back to the step of its checkpoint: {some(files, ', ')}")

@@ -26,6 +26,7 @@ from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._auto.record.pieces import IN_RUN, Piece, described_in, name_beside
 from seamark._base import files
 from seamark._base.environment import LOOPS_DIRECTORY
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 LOCAL = f"{DIRECTORY}.aside"
@@ -162,7 +163,7 @@ class Aside:
                 if may_go and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
                     self.drop(piece)
                 elif is_end:
-                    left.append(os.path.relpath(self.put_beside(piece)))
+                    left.append(shown_path(self.put_beside(piece)))
         if left:
             tell_user(
                 f"a resume has taken output away that the run has not written again. It is kept as {some(left, ', ')}",

@@ -20,6 +20,7 @@ from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.record.events import PARENT, RunRecord, Wrote, only
 from seamark._auto.record.names import DIRECTORY, STAMP, pattern_of
 from seamark._base.files import UNFINISHED
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 if TYPE_CHECKING:
@@ -66,19 +67,19 @@ def inherit(outputs: Outputs, record: RunRecord, saved: Metadata) -> tuple[dict[
         try:
             _copy(each, outputs)
         except OSError as error:
-            tell_user(f"this run lacks the parent's {os.path.relpath(each.source)}, which can't be copied: {error}")
+            tell_user(f"this run lacks the parent's {shown_path(each.source)}, which can't be copied: {error}")
             continue
         renamed[record.portable(each.source)] = record.portable(each.target)
         if (folder := os.path.dirname(each.target)) not in own:
             folders[os.path.dirname(each.source)] = folder
         if each.is_later:
-            later.append(os.path.relpath(each.target))
+            later.append(shown_path(each.target))
     # Trainers sort their checkpoints by the times of these folders.
     for source, target in folders.items():
         with contextlib.suppress(OSError):
             shutil.copystat(source, target)
     if renamed and not record.rank:
-        places = [f"{os.path.relpath(old)} to {os.path.relpath(pairs[old])}" for old in outermost(pairs)]
+        places = [f"{shown_path(old)} to {shown_path(pairs[old])}" for old in outermost(pairs)]
         tell_user(f"this run continues the files of its parent, which are copied from {some(places, ', from ')}")
     if later:
         tell_user(f"these files have what the parent wrote after the step of its checkpoint: {some(later, ', ')}")

@@ -26,6 +26,7 @@ from seamark._auto.files.journal import Journal
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.record.events import Marked, RunRecord
 from seamark._auto.record.names import checksum
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_FILES, END_BYTES = 1_000, 256
@@ -248,7 +249,7 @@ class Logs:
         doubled = [path for path in doubled if path not in self.named_as_lost]
         if replaced := [path for path in replaced if path not in self.named_as_lost]:
             tell_user(
-                f"{some([*map(os.path.relpath, replaced)], ', ')} no longer begins with the lines that the run has "
+                f"{some([*map(shown_path, replaced)], ', ')} no longer begins with the lines that the run has "
                 "written, so the resume takes nothing out of it, and the new lines follow at its end"
             )
         if short := [path for path in doubled if _is_short(path, sizes.get(path, 0))]:
@@ -300,7 +301,7 @@ class Logs:
             self._parent.before_write(path)
             fill_from(path, copy, size)
         else:
-            tell_user(f"{os.path.relpath(path)} is continued, but it no longer has the lines that the parent wrote")
+            tell_user(f"{shown_path(path)} is continued, but it no longer has the lines that the parent wrote")
 
     def _note_header(self, path: str) -> None:
         """Remembers a table's header line, so that a second write of it can be dropped.

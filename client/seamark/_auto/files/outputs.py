@@ -31,6 +31,7 @@ from seamark._auto.record import names
 from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Writing, Wrote, only
 from seamark._auto.record.parent import Parent
 from seamark._base import script_files
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import log_only, some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 
@@ -348,7 +349,7 @@ class Outputs:
         # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
         tell = log_only if self._record.rank else tell_user
         tell(
-            f"the run keeps its output in {os.path.relpath(first)}. Until the run ends, each new name that the script "
+            f"the run keeps its output in {shown_path(first)}. Until the run ends, each new name that the script "
             "gives this output is a symlink to that path"
         )
         return True
@@ -457,7 +458,7 @@ class Outputs:
         is_repeated = self.position.phase is RunPhase.REPEATED_STEPS and source in self._existing
         if is_repeated and not self.is_fresh(source):
             self._removed.add(source)
-            name = re.sub(r"\.\d+$", "", os.path.relpath(source))
+            name = re.sub(r"\.\d+$", "", shown_path(source))
             tell_user(f"a finished loop has repeated its last steps, and has renamed {name} or its copies once more")
 
     def skip_removal(self, path: str) -> None:

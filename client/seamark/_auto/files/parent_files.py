@@ -12,6 +12,7 @@ from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.record.events import PARENT, Event, RunRecord, Wrote, only
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base.exceptions import RestartAbort
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import abort_job, tell_user
 
 COPIES = f"{DIRECTORY}.parent-"
@@ -103,5 +104,5 @@ class ParentFiles:
                 os.unlink(unfinished)
         tell_user(
             "this run writes where its parent has written. Each file of the parent that it changes or removes is "
-            f"first copied to {os.path.relpath(self._directory)}"
+            f"first copied to {shown_path(self._directory)}"
         )

@@ -24,6 +24,7 @@ from seamark._base.after_import import AfterImport
 from seamark._base.environment import RESUME_STEP
 from seamark._base.job_settings import LOGGER_TIMEOUT
 from seamark._base.patching import after_call, patch
+from seamark._base.shown_paths import shown_path
 from seamark._objects.locations import any_store
 from seamark._objects.saves import ROLLBACK
 from seamark._state.logger_flush import WITHOUT_OBJECT
@@ -268,6 +269,6 @@ def _name_partial_curves(reader: Any) -> None:
     directory = os.path.dirname(spelling.spelled(os.fspath(path)))
     if any(os.path.dirname(each) == directory and os.path.exists(each) for each in run.outputs.journal.marks["events"]):
         tell_user(
-            f"the script reads a single file of TensorBoard in {os.path.relpath(directory)}, where each restart has "
+            f"the script reads a single file of TensorBoard in {shown_path(directory)}, where each restart has "
             "begun a new one. A plot of that file has only a part of the curves, but TensorBoard shows them whole"
         )

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.disk_space import is_out_of_room
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
 T = TypeVar("T")
@@ -27,7 +28,9 @@ def save_with_room(run: ScriptRun, path: str, save: Callable[[], T]) -> T:
             if not is_out_of_room(directory := os.path.dirname(path)):
                 raise
             if not retries or not make_room(run, path, has_failed=True):
-                tell_user(f"the script can't save to {directory}, because that disk is full: free some space")
+                tell_user(
+                    f"the script can't save to {shown_path(directory)}, because that disk is full: free some space"
+                )
                 raise
             retries -= 1
 

@@ -21,10 +21,10 @@ from seamark._auto.loops.lent import started_generators_in
 from seamark._auto.loops.level import Level
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
-from seamark._base import urls
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
+from seamark._base.shown_paths import shown_path
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.pacing import NEVER
 from seamark._state.encoding import from_bytes, to_bytes
@@ -104,7 +104,7 @@ class Cursor:
         if own_rank() == 0:
             *outer, inner = self._training_levels()
             around = f", inside the loop at {outer[0].site}" if outer else ""
-            where = urls.relative(self.script.directory)
+            where = shown_path(self.script.directory)
             name_protected(f"the loop at {inner.site}{around}, and saves to {where}")
 
     # --- saving a position ---------------------------------------------------------------------------------

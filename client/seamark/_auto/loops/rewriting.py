@@ -21,7 +21,7 @@ from __future__ import annotations
 import ast
 import builtins
 import copy
-import os
+import functools
 import re
 import warnings
 from collections import Counter
@@ -30,6 +30,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from seamark._auto.loops import headers
+from seamark._base.shown_paths import shown_path
 
 HOOKS_MODULE, HOOKS = "seamark._auto.loops.loop_hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
@@ -61,7 +62,13 @@ class Site(NamedTuple):
     speaks_of_training: bool
 
     def __str__(self) -> str:
-        return f"{self.file.partition('-packages/')[2] or os.path.basename(self.file)}:{self.lines.start}"
+        return f"{_shown_file(self.file)}:{self.lines.start}"
+
+
+@functools.cache
+def _shown_file(file: str) -> str:
+    """Names a source file in a message. It is cached, because each start of a loop makes its name."""
+    return file.partition("-packages/")[2] or shown_path(file)
 
 
 def rewritten(

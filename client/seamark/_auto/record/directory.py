@@ -22,6 +22,7 @@ from seamark._auto.record.fingerprint import Sources
 from seamark._auto.record.names import DIRECTORY, OUTPUTS, absolute, checksum
 from seamark._base.environment import FROM_SCRATCH
 from seamark._base.exceptions import RestartAbort
+from seamark._base.shown_paths import shown_path
 from seamark._base.urls import is_url
 from seamark._objects import saves
 from seamark._objects.archive import CHUNKS, Archive
@@ -173,7 +174,7 @@ def remove(path: str) -> None:
 
 
 def _rescue_pieces(path: str) -> None:
-    if rescued := [*map(os.path.relpath, pieces.rescue(path))]:
+    if rescued := [*map(shown_path, pieces.rescue(path))]:
         tell_user(f"the deleted run had set these files of its script aside, and they stay: {some(rescued, ', ')}")
 
 

@@ -32,6 +32,7 @@ from seamark._base import urls
 from seamark._base.aborts import RunRefused
 from seamark._base.shell import shell_command
 from seamark._base.shortening import listed
+from seamark._base.shown_paths import shown_path
 from seamark._objects.locations import any_store
 from seamark._objects.store import abort_after
 
@@ -105,7 +106,7 @@ class _Candidate(NamedTuple):
     loops: list[tuple[TrainingStarted, dict[int, str]]]
 
     def __str__(self) -> str:
-        return f"{urls.relative(self.run)} (step {max([steps for _, steps in self.loops if steps][-1])})"
+        return f"{shown_path(self.run)} (step {max([steps for _, steps in self.loops if steps][-1])})"
 
 
 def state_directory(run: str, number: int, loop: tuple[str, int]) -> str:
@@ -135,7 +136,7 @@ def find_parent(location: str, step: int | None, own: str, record: RunRecord) ->
             loops.pop()
         if not loops:
             raise RunRefused(
-                f"--resume-step: {urls.relative(found.run)} has no checkpoint of step {step} from which a run can "
+                f"--resume-step: {shown_path(found.run)} has no checkpoint of step {step} from which a run can "
                 f"continue. Choose one of these steps: {known}"
             )
     chosen = [max(steps, default=0) for _, steps in loops]
@@ -154,7 +155,7 @@ def _refuse_single_step(location: str) -> None:
     if found := IN_STEP.fullmatch(location):
         run = re.sub(rf"/{STATE.pattern}$", "", found["state"])
         if RUN_DIRECTORY.fullmatch(os.path.basename(run)):
-            options = shell_command(["--resume-from", urls.relative(run), "--resume-step", str(int(found["step"]))])
+            options = shell_command(["--resume-from", shown_path(run), "--resume-step", str(int(found["step"]))])
             raise RunRefused(f"--resume-from takes the directory of a run, and not one of its steps: write {options}")
 
 

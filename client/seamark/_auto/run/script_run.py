@@ -54,6 +54,7 @@ from seamark._base.environment import (
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
+from seamark._base.shown_paths import shown_path
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
 from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
@@ -273,9 +274,7 @@ class ScriptRun:
         changed = list(self.outputs.seals.broken(first, since))
         numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
         is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
-        text = (
-            f"since this run has stopped, something else has rewritten {some([*map(os.path.relpath, changed)], ', ')}"
-        )
+        text = f"since this run has stopped, something else has rewritten {some([*map(shown_path, changed)], ', ')}"
         if is_taken and not SAME_RUN.read():
             raise RunRefused(
                 f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
@@ -290,7 +289,7 @@ class ScriptRun:
         if is_lost and not launched.own_rank():
             tell_user(
                 "the run resumes without the files that its script has written on an earlier machine: "
-                f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, write them to persistent storage"
+                f"{some([*map(shown_path, written)], ', ')}. To keep them, write them to persistent storage"
             )
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:

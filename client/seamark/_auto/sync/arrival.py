@@ -16,6 +16,7 @@ from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, 
 from seamark._auto.sync.places import is_forbidden, may_hold_outputs
 from seamark._auto.sync.restoring import FileKnowledge, Restorer
 from seamark._auto.sync.sending import newest_moment
+from seamark._base.shown_paths import shown_path
 from seamark._objects.chunks import DamagedObject
 from seamark._worker.connection.notices import some, tell_user
 from seamark.checkpointing.saving import writing
@@ -297,7 +298,7 @@ class Arrival:
 
     def _warnings(self, restored: Restored, moment: Moment, short: list[str], torn: list[str]) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:
-            return some(sorted({os.path.relpath(self._real(path)) for path in paths}), ", ")
+            return some(sorted({shown_path(self._real(path)) for path in paths}), ", ")
 
         resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's own"
         if None in restored.moments:

@@ -16,6 +16,7 @@ import msgspec
 from seamark._auto.sync import courier, disks, lists
 from seamark._auto.sync.of_run import Travel
 from seamark._base.environment import MEMORY_FD, VERIFY_RUN, WORKER
+from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
 from seamark._torch.group import default_store, gather, own_rank, world_size
@@ -61,7 +62,7 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
         soon = travel.is_on and any(is_new for _, _, is_new, _ in answers)
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
     if travel.is_on and own_rank() == 0 and not travel.description:
-        places = some([os.path.join(os.path.relpath(path), "") for path in directories], ", ") or "its directories"
+        places = some([os.path.join(shown_path(path), "") for path in directories], ", ") or "its directories"
         travel.description = (
             f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} "
             "(--exclude-output, --no-copy-outputs)"

@@ -8,8 +8,8 @@ from seamark._auto.sync import lists
 from seamark._auto.sync.arrival import is_allowed, own_place
 from seamark._auto.sync.lists import Shelf
 from seamark._auto.sync.unpacking import Unpacker
-from seamark._base import urls
 from seamark._base.shell import seamark_command
+from seamark._base.shown_paths import shown_path
 from seamark._objects.chunks import DamagedObject
 from seamark._worker.connection.notices import print_line, some, tell_user
 from seamark.checkpointing.saving import writing
@@ -43,7 +43,7 @@ def restore_outputs_of(parent: str, working: str) -> list[str]:
     if written:
         print_line(f"restored {len(written):,} of the parent's files in {working}")
     if missing:
-        download = seamark_command("checkpoints download", urls.relative(parent))
+        download = seamark_command("checkpoints download", shown_path(parent))
         tell_user(
             f"these files of the parent are not restored: {some(missing, ', ')}. To get them, run {download} DIRECTORY"
         )

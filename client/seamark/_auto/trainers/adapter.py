@@ -57,6 +57,7 @@ from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
 from seamark._base.shell import shell_word
+from seamark._base.shown_paths import shown_path
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable
 from seamark._engine.lifecycle import Lifecycle, LoopRecord
@@ -239,8 +240,8 @@ class TrainerAdapter:
                 self._continue_parent()
         elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
             tell_user(
-                f"resuming from the trainer's checkpoint of step {step}, because {self.directory} has nothing "
-                "that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
+                f"resuming from the trainer's checkpoint of step {step}, because {shown_path(self.directory)} has "
+                "nothing that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
             )
         self._state, state.epoch = state, self._position.present_epoch
         self.lifecycle.loop_entered()

@@ -128,7 +128,7 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
         "the trials of a hyperparameter search differ from run to run": is_trial,
-        "auto_find_batch_size may choose another size after a fault": trainer.args.auto_find_batch_size,
+        "auto_find_batch_size may choose another size after a failure": trainer.args.auto_find_batch_size,
         "it uses FSDP1: set fsdp_config={'version': 2}": fsdp and getattr(fsdp, "fsdp_version", 1) == 1,
         f"it runs on {trainer.args.device.type}": trainer.args.device.type not in ("cpu", "cuda"),
     }

@@ -207,5 +207,5 @@ def _name_other_kind(dataset: object) -> None:
     if taking_passes() is None:
         tell_user(
             f"the loader of {type(dataset).__name__} is not torch's own, so no snapshot contains the state of its "
-            "persistent workers, and a fault may change the result: set persistent_workers=False for it"
+            "persistent workers, and a failure may change the result: set persistent_workers=False for it"
         )

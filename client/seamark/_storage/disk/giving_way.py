@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from seamark._base import urls
 from seamark._base.disk_space import NO_ROOM, free_bytes
 from seamark._base.script_files import largest_checkpoint, sizes_on_disk_of
+from seamark._base.shown_paths import shown_path
 from seamark._storage.disk.reader import newest_step, parts_of_step
 from seamark._storage.disk.room import DiskSpace, Removal, has_plenty, plan_checkpoint, removal_for_script
 from seamark._storage.disk.state_directory import StateDirectory
@@ -100,12 +100,12 @@ def _prepare(directory: StateDirectory, step: int, size: int, complete: int | No
     _remove(directory, plan.removal, newest)
     if not plan.kept:
         raise CheckpointError(
-            f"the disk of {urls.relative(place)} has no space for a checkpoint beside the script's own files. Free "
+            f"the disk of {shown_path(place)} has no space for a checkpoint beside the script's own files. Free "
             "some space, or put the checkpoint directory on another disk"
         )
     if plan.kept < directory.kept:
         tell_user(
-            f"the disk of {urls.relative(place)} is nearly full, so Seamark keeps {plan.kept} of its checkpoints "
+            f"the disk of {shown_path(place)} is nearly full, so Seamark keeps {plan.kept} of its checkpoints "
             f"instead of {directory.kept}, to leave room for the script's own files"
         )
     return plan.kept
@@ -145,10 +145,10 @@ def _remove(directory: StateDirectory, removal: Removal, newest: int | None) -> 
     if removal.newest:
         report_found(directory.path, newest_step(directory))
         tell_user(
-            f"the disk of {urls.relative(str(directory.path))} is full, so Seamark has removed its last checkpoint. "
+            f"the disk of {shown_path(str(directory.path))} is full, so Seamark has removed its last checkpoint. "
             "Until it has written another, a later job may have to resume from the script's own checkpoint"
         )
 
 
 def _tell_of_removal(directory: StateDirectory) -> None:
-    tell_user(f"the disk of {urls.relative(str(directory.path))} is nearly full, so Seamark keeps fewer checkpoints")
+    tell_user(f"the disk of {shown_path(str(directory.path))} is nearly full, so Seamark keeps fewer checkpoints")

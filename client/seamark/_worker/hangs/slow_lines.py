@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import functools
 import json
-import os
 from contextlib import suppress
 
+from seamark._base.shown_paths import job_directory
 from seamark._worker.activity.progress import Phase, ProgressPage
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.hangs.callstack import own_line
@@ -88,5 +88,5 @@ def _present_line() -> str:
     # The working directory may have been removed.
     with suppress(OSError):
         if (line := own_line(main_calls())) is not None:
-            return line.told(os.getcwd())
+            return line.told(job_directory())
     return ""

@@ -20,6 +20,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
+from seamark._base.shown_paths import job_directory
 from seamark._base.system_calls import memfd_create
 from seamark._torch import background
 from seamark._torch.distributed import last_collectives
@@ -163,7 +164,7 @@ def _printed(entry: tuple[threading.Thread | None, list[StackFrame]]) -> str:
 
 def _whereabouts(rank: int, calls: list[tuple[threading.Thread | None, list[StackFrame]]]) -> Whereabouts:
     main = next((each for thread, each in calls if thread is threading.main_thread()), [])
-    here = os.getcwd()
+    here = job_directory()
     stack = [call.told(here) for call in in_users_code(main)]
     joined = {group: Joined(*last) for group, last in last_collectives(MAX_GROUPS).items()}
     return Whereabouts(rank, stack[:MAX_CALLS], collective(main), joined)

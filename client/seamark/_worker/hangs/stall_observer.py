@@ -11,6 +11,7 @@ import os
 from contextlib import suppress
 
 from seamark._base.proc import stat_fields
+from seamark._base.shown_paths import job_directory
 from seamark._torch import gpu
 from seamark._torch.distributed import collectives_issued, given_group_timeout
 from seamark._torch.work_counts import ForwardProbe, batches_taken
@@ -117,5 +118,5 @@ class StallObserver:
 
 def _line(calls: list[StackFrame]) -> str:
     with suppress(OSError, IndexError):
-        return in_users_code(calls)[0].told(os.getcwd())
+        return in_users_code(calls)[0].told(job_directory())
     return ""

@@ -40,7 +40,7 @@ FASTER_RESTART = (
     "a failure restarts the launcher, with all its imports. Restarts are faster if Seamark starts the ranks itself: "
     "see docs/start/launchers.md"
 )
-IN_TURN = "a fault starts the whole command again, with its earlier trainings: start a job for each training"
+IN_TURN = "a failure starts the whole command again, with its earlier trainings: start a job for each training"
 
 
 class Worker(NamedTuple):

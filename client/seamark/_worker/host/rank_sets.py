@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 SIDE_PROCESS = "it runs in a subprocess of a rank, which is not a rank itself"
 SIDE_BY_SIDE = (
-    "the command has several training runs at the same time, which can't be told apart after a fault: "
+    "the command has several training runs at the same time, which can't be told apart after a failure: "
     "start a job for each"
 )
 

@@ -135,7 +135,7 @@ class Fence:
         """Raises an InvalidStateError, prefixed with ``refusal``, if this iteration's tensors may be corrupt."""
         if self._is_invalid or self.is_invalid():
             raise InvalidStateError(
-                f"{refusal}: a fault has ended this iteration, and aborted NCCL collectives leave wrong values in "
+                f"{refusal}: a failure has ended this iteration, and aborted NCCL collectives leave wrong values in "
                 "tensors. The training continues from an earlier state"
             )
 

@@ -194,6 +194,7 @@ class WorkerStarter:
         spec = roster.spec
         variables = environment(roster, slot, incarnation, self._address, self._records.digests(roster.job), self._gpus)
         variables[names.SNAPSHOT_DIR] = str(self._records.snapshots(roster.job))
+        variables[names.JOB_DIRECTORY] = spec.cwd
         threads = threads_per_worker(spec, usable_processors())
         if spec.nproc_per_node == 1 and "OMP_NUM_THREADS" not in spec.env:
             variables[names.CHOSEN_THREADS] = str(threads)

@@ -47,7 +47,7 @@ def database(settings: Settings) -> list[Check]:
         with connect(url, "seamark doctor") as connection:
             return [_examine(connection)]
     except psycopg.Error as error:
-        advice = f"{cure(error) or 'correct coordinator.database'}; without the database no fault is recovered"
+        advice = f"{cure(error) or 'correct coordinator.database'}; without the database no failure is recovered"
         return [Check("problem", f"coordinator.database: {why_not(error, url)}", advice)]
     except DatabaseFileError as error:
         problem, _, advice = str(error).partition(": ")

@@ -174,7 +174,7 @@ def nccl(found: str) -> list[Check]:
     if not found:
         return []
     if why := why_too_old(numbers(found)):
-        return [Check("warning", why, "upgrade torch; until then each fault restarts all processes of a job on GPUs")]
+        return [Check("warning", why, "upgrade torch; until then each failure restarts all processes of a job on GPUs")]
     return [Check("ok", f"NCCL {found}")]
 
 

@@ -26,6 +26,7 @@ from seamark._base.job_settings import TRAINER_DIR
 from seamark._base.passwords import without_secrets
 from seamark._base.shell import shell_command, shell_word
 from seamark._base.shortening import listed, shortened
+from seamark._base.shown_paths import shown_path
 from seamark._objects import bucket, credentials
 from seamark._objects.locations import any_store, store_at
 from seamark.checkpointing.files import names_in
@@ -137,7 +138,7 @@ def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]
     """Yields the lines that name a stopped run. ``command`` is the command line, and ``argv`` that of the `JobSpec`."""
     arguments = argv[1:]
     script_words = len(argv) - (argv[0] == PROGRAM)
-    place = _short(stopped.directory)
+    place = shown_path(stopped.directory)
     how = "with other arguments or as another task"
     original = ""
     if stopped.arguments is not None:
@@ -154,11 +155,7 @@ def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]
     from_it = command_line(with_options(command, script_words, ["--resume-from", place]))
     yield f"  with this job's arguments: {from_it or f'add --resume-from {shell_word(place)}'}"
     if stopped.others:
-        yield f"  older unfinished runs: {listed(map(_short, stopped.others))}"
-
-
-def _short(place: str) -> str:
-    return min(place, urls.relative(place), key=len)
+        yield f"  older unfinished runs: {listed(map(shown_path, stopped.others))}"
 
 
 def _difference(before: Sequence[str], now: Sequence[str]) -> str:

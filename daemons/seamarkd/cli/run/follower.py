@@ -51,6 +51,7 @@ from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import (
     SECONDS,
     Events,
+    Notes,
     Recoveries,
     Returns,
     Verdicts,
@@ -62,6 +63,7 @@ from seamarkd.cli.run.progress import (
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
+from seamarkd.cli.terminal import can_redraw
 from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
 from seamarkd.common.older_releases import coded_status
 from seamarkd.common.worker_exits import exception_in
@@ -69,7 +71,7 @@ from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.activity import ROUTINE, activity_of
-from seamarkd.views.checks import difference_of, notes_of
+from seamarkd.views.checks import difference_of
 from seamarkd.views.protection import warnings
 from seamarkd.views.text import printable, styled, user_name
 
@@ -95,8 +97,8 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 class Follower:
     """Follows one job to its end, and prints its warnings, failures, recoveries and result.
 
-    On a terminal it also shows a live progress line. That line is removed once a rank prints to the terminal, because
-    the two would overwrite each other.
+    On a terminal, but not in a notebook, it also shows a live progress line. That line is removed once a rank prints to
+    the terminal, because the two would overwrite each other.
 
     Args:
         coordinator: the connection to the coordinator.
@@ -154,7 +156,7 @@ class Follower:
         self._restart_line = ""
         """The sentence that was printed during the present restart of all workers."""
         self._notice = ""
-        self._notes: set[str] = set()
+        self._notes = Notes()
         self._signal_fd = -1
         """A file descriptor that becomes readable when a signal arrives."""
         self._printed = ""
@@ -239,7 +241,7 @@ class Follower:
         try:
             status = coded_status(begin())
             self._print(f"job {self._job}{note}")
-            if self._console.is_terminal and not in_background():
+            if self._console.is_terminal and can_redraw() and not in_background():
                 self._live = _live_line(self._console)
                 self._live.start()
             if self._output is not None:
@@ -278,7 +280,7 @@ class Follower:
             silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
             self._show(without_coordinator(status) if silent else status)
             self._before_waiting(time.monotonic() - heard_at)
-            wake_at = min(ask_at, self._verdicts.due_at)
+            wake_at = min(ask_at, self._verdicts.due_at, self._notes.due_at)
             message = self._coordinator.receive(wake_at - time.monotonic(), self._signal_fd)
             with suppress(BlockingIOError):
                 os.read(self._signal_fd, signal.NSIG)
@@ -418,10 +420,8 @@ class Follower:
             self._notice = status.notice
             if status.notice and status.notice not in status.notes:
                 self._print_note(status, status.notice)
-        for text in notes_of(status):
-            if text not in self._notes:
-                self._notes.add(text)
-                self._print_note(status, text)
+        for text in self._notes.take(status, time.monotonic()):
+            self._print_note(status, text)
         if warning := self._restart_warning.take(status):
             self._print(styled((warning, "yellow")))
 
@@ -481,7 +481,7 @@ class Follower:
             self._print(f"the cause and the cost of each {what}: {seamark_command('why', status.job)}")
         self._print(result if has_failed else "")
         self._print_suggestion(Note(status.result, status.end_code, status.end_options))
-        if status.unsaved not in self._notes and status.unsaved not in status.saved:
+        if status.unsaved not in self._notes.printed and status.unsaved not in status.saved:
             self._print(status.unsaved)
         terminated = self._signals.terminated
         may_look = self._verbose or self._has_checkpoint_dir

@@ -163,7 +163,7 @@ class JoinedFollower(Follower):
 
     def _skip_earlier_notes(self, status: JobStatus) -> None:
         """Leaves the notes from before this host has joined to the master's terminal: they may no longer be true."""
-        self._notes.update(status.notes)
+        self._notes.printed.update(status.notes)
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked

@@ -20,9 +20,10 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
+from seamarkd.common.rank_notes import may_be_joined
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
 from seamarkd.views.activity import ROUTINE, activity_of, restarts_in_words
-from seamarkd.views.checks import counts_line, verdict_line
+from seamarkd.views.checks import counts_line, notes_of, verdict_line
 from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
@@ -33,6 +34,8 @@ MAX_REQUESTS = 5
 """The max number of requests for one restart's cost. Some scripts never report it, and the reply can be large."""
 VERDICT_WAIT = 3.0
 """Seconds for which the line of a resume waits for its verdict, and a difference for that line."""
+NOTE_WAIT = 1.0
+"""Seconds for which a note about one rank's file waits for the same note of the other ranks."""
 
 
 class Events:
@@ -83,6 +86,28 @@ class Returns:
         if not is_over or not is_unharmed or status.state not in ("STARTING", "RUNNING", "SUCCEEDED"):
             return ""
         return f"{before.wait.text.removesuffix('silent')}back; the job continues without a restart"
+
+
+class Notes:
+    """Picks the notes of a job that are printed: each once, and in their order."""
+
+    def __init__(self) -> None:
+        self.printed: set[str] = set()
+        self.due_at = math.inf
+        """The time at which `take` has a note, even if nothing more is heard."""
+
+    def take(self, status: JobStatus, now: float) -> list[str]:
+        """Returns the notes to print now."""
+        new = [text for text in notes_of(status) if text not in self.printed]
+        coded = {note.text for note in status.coded_notes}
+        waiting = [text for text in new if text not in coded and may_be_joined(text, status.world_size)]
+        if waiting and now < self.due_at and status.state not in ENDED:
+            self.due_at = min(self.due_at, now + NOTE_WAIT)
+            new = new[: new.index(waiting[0])]
+        else:
+            self.due_at = math.inf
+        self.printed.update(new)
+        return new
 
 
 class Resumed(NamedTuple):

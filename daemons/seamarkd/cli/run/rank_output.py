@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from typing import NamedTuple
 
 from seamark._base.shortening import NOTE_IN_LOG
 from seamark.protocol.messages import JobStatus
@@ -45,21 +46,35 @@ TRACEBACK = re.compile(
 """Matches a Python traceback. The ``error`` group is None if the text ends partway through the traceback."""
 LONGEST_TRACEBACK = 100_000
 TRACEBACKS_KEPT = 100
+SAME_EVENT = 10.0
+"""Seconds within which the same exception on several ranks counts as one event."""
+
+
+class Raised(NamedTuple):
+    """A traceback without its `OF_THE_RANK` parts, the time at which it was printed, and the ranks that had it."""
+
+    traceback: bytes
+    at: float
+    ranks: set[int]
 
 
 class Tracebacks:
-    """Shortens a traceback that was printed before, by any rank, to the line with its exception."""
+    """Shortens a traceback that was printed before, by any rank, to the line with its exception.
+
+    If other ranks raise the very same exception right after it, that is one event, and they get no line.
+    """
 
     def __init__(self) -> None:
         self._errors: dict[bytes, str] = {}
         """The latest exception of each printed traceback, by its calls and the exception's name."""
+        self._latest = Raised(b"", 0.0, set())
 
     def has_shown(self, error: str) -> bool:
         """Returns whether a traceback that ends with the line ``error`` has been printed."""
         return bool(error) and error in [*self._errors.values()]
 
-    def split(self, text: bytes) -> tuple[bytes, bytes]:
-        """Splits a rank's output into the text to print now, and an incomplete trailing traceback to hold back."""
+    def split(self, text: bytes, rank: int, now: float) -> tuple[bytes, bytes]:
+        """Splits the output of ``rank`` into the text to print now, and an incomplete last traceback to hold back."""
         parts, done, end = [], 0, len(text)
         for found in TRACEBACK.finditer(text) if b"Traceback" in text else ():
             if len(found[0]) > LONGEST_TRACEBACK:
@@ -74,12 +89,25 @@ class Tracebacks:
                 # The message is always printed. It may differ each time, by an address or the id of a request.
                 error = OF_THE_RANK.sub(b"", found["error"])
                 calls = OF_THE_RANK.sub(b"", text[found.start() : found.start("error")]) + error.partition(b":")[0]
-                if calls in self._errors:
+                if self._is_shared(calls + error, rank, now):
+                    parts.append(text[done : found.start()])
+                    done = found.end()
+                elif calls in self._errors:
                     parts += [text[done : found.start()], found["error"], b" (traceback as above)\n"]
                     done = found.end()
                 if calls in self._errors or len(self._errors) < TRACEBACKS_KEPT:
                     self._errors[calls] = error.decode(errors="replace")
         return b"".join([*parts, text[done:end]]), text[end:]
+
+    def _is_shared(self, traceback: bytes, rank: int, now: float) -> bool:
+        """Records an exception, and returns whether it belongs to the one that was printed last."""
+        latest = self._latest
+        is_shared = traceback == latest.traceback and rank not in latest.ranks and now - latest.at < SAME_EVENT
+        if is_shared:
+            latest.ranks.add(rank)
+        else:
+            self._latest = Raised(traceback, now, {rank})
+        return is_shared
 
 
 class Lines:
@@ -175,7 +203,8 @@ class RankOutput:
             if prefix is not None and begin < end:
                 writer, text = (stream, log.rank, prefix), NOTE.sub(b"", piece.data[begin:end])
                 if self._lines[stream] is self.screen:
-                    text, self._held[writer] = self.tracebacks.split(self._held.get(writer, b"") + text)
+                    text = self._held.get(writer, b"") + text
+                    text, self._held[writer] = self.tracebacks.split(text, log.rank, time.monotonic())
                 self._write(*writer, text)
 
     def _write(self, stream: int, rank: int, prefix: str, text: bytes) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from seamark.protocol.messages import Incident, Stamps
+from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import beginning, on_one_clock, segments, total
 from seamarkd.remote.errors import CommandError
@@ -114,12 +115,12 @@ def _arrow(kind: str, number: int, track: int, at: float) -> Event:
 def _incident(incident: Incident, tracks: dict[str, int], arrows: Iterator[int]) -> Iterator[Event]:
     culprit = incident.failures[0]
     begin = beginning(incident)
-    title = f"#{incident.number} {_title(culprit.member)} {culprit.kind}"
+    title = f"#{incident.number} {_title(culprit.member)} {kind_in_words(culprit)}"
     yield _slice(title, INCIDENTS, begin, begin + total(segments(incident)), iteration=incident.iteration)
     for failure in incident.failures:
         cause = failure.cause
         yield _slice(
-            f"{failure.kind}: {first_line(cause.text)}",
+            f"{kind_in_words(failure)}: {first_line(cause.text)}",
             tracks[failure.member],
             began_at(failure),
             failure.published_at,

@@ -48,15 +48,15 @@ class SinceParam(click.ParamType[datetime]):
 
 @click.command()
 @click.option("--since", type=SinceParam(), default="7d", show_default=True, help="12h, 7d, 4w, or a date.")
-@click.option("--by", type=click.Choice(["host", "job", "user", "cause"]), help="Group the faults by this field.")
+@click.option("--by", type=click.Choice(["host", "job", "user", "cause"]), help="Group the failures by this field.")
 @click.option("--json", "json_output", is_flag=True, help="Print all records as JSON.")
-@click.option("--csv", "csv_output", is_flag=True, help="Print the faults, or the sums of --by, as CSV.")
+@click.option("--csv", "csv_output", is_flag=True, help="Print the failures, or the sums of --by, as CSV.")
 @jobs_option
 @config_option
 def report(
     since: datetime, by: By | None, json_output: bool, csv_output: bool, checkpoint_dir: str | None, config: Path | None
 ) -> int:
-    """Shows what the ranks of all jobs did with their time, and what each fault cost.
+    """Shows what the ranks of all jobs did with their time, and what each failure cost.
 
     Records are kept for a year, by day: the report begins with the midnight before --since. If no cluster runs on this
     host, the report covers this host's standalone jobs.
@@ -66,7 +66,7 @@ def report(
       seamark report
       seamark report --by host               which host fails most often?
       seamark report --since 4w --by job
-      seamark report --since 2026-03-01 --csv > faults.csv
+      seamark report --since 2026-03-01 --csv > failures.csv
       seamark report --checkpoint-dir s3://bucket/run      its jobs and preemptions, from any machine
     """
     if json_output and csv_output:

@@ -60,7 +60,7 @@ def as_tables(accounts: Accounts, by: By | None) -> Lines:
         lines.append(Text(printable(warning)))
     if by is not None:
         return Lines(*lines, Text(), _groups(grouped(accounts, by), everything, by, amount))
-    lines += _restarts("fault", accounts.faults, amount) or [Text("\nno faults")]
+    lines += _restarts("failure", accounts.faults, amount) or [Text("\nno failures")]
     return Lines(*lines, *_restarts("planned restart", accounts.planned, amount))
 
 
@@ -95,7 +95,7 @@ def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
 def _groups(groups: list[Group], everything: Group, by: By, amount: _Amount) -> Table:
     timed = by in ("job", "user")
     other = "most frequent host" if by == "cause" else "most frequent cause"
-    table = _table(by, *([">time", ">productive"] if timed else []), ">faults", ">cost", ">steps", other)
+    table = _table(by, *([">time", ">productive"] if timed else []), ">failures", ">cost", ">steps", other)
     for group in [*groups[:GROUPS_SHOWN], everything]:
         if group is everything:
             table.add_section()

@@ -68,7 +68,7 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     if report.daemons:
         parts.append(_table([_daemon(row) for row in report.daemons], () if verbose else ("epoch",)))
     limit = len(report.nodes) + len(report.gpus) + len(report.jobs) if verbose else ROWS_SHOWN
-    parts += _limited([_node(row) for row in report.nodes], limit, optional=("agent version", "faults", "since"))
+    parts += _limited([_node(row) for row in report.nodes], limit, optional=("agent version", "failures", "since"))
     parts += _limited([_gpus(row) for row in report.gpus], limit)
     parts += _limited([_job(row) for row in report.jobs], limit, optional=("user", "submitted"))
     parts += _protection(report.jobs, limit)
@@ -160,7 +160,7 @@ def draw_live(report: Report, faults: Sequence[Fault], *, clock: str, height: in
         "nodes": _lines(LIVE_NODES, nodes),
         "jobs": _job_lines(jobs),
         "ranks, worst first": _lines(LIVE_RANKS, ranks),
-        "latest faults": [_line(f"{date_and_time(at) if at >= 0 else '-'}  {text}") for at, text in faults],
+        "latest failures": [_line(f"{date_and_time(at) if at >= 0 else '-'}  {text}") for at, text in faults],
     }
     sections = {title: content for title, content in sections.items() if content}
     room = height - len(lines) - 2 * len(sections) - 1
@@ -229,7 +229,7 @@ def _node(row: NodeRow) -> Row:
         "slots used": row.slots,
         "last beat": "" if row.beat_age is None else duration(row.beat_age),
         "agent version": row.version,
-        "faults": row.faults,
+        "failures": row.faults,
         "since": row.since,
         "state": row.state,
     }

@@ -125,7 +125,8 @@ def why(
 
     from seamarkd.cli.show.why_output import show_decisions, show_incidents, show_notes, show_past_jobs
 
-    console = Console()
+    # A line that rich has broken would cut a path or a command in two.
+    console = Console(soft_wrap=True)
     if not target.dataset:
         show_past_jobs(console, earlier, are_all=False)
         show_incidents(console, target.job, history, every_rank=number is not None, is_one_of_several=bool(earlier))
@@ -143,7 +144,7 @@ def _show_jobs(jobs: list[PastJob], *, as_json: bool) -> int:
 
     from seamarkd.cli.show.why_output import show_past_jobs
 
-    show_past_jobs(Console(), jobs, are_all=True)
+    show_past_jobs(Console(soft_wrap=True), jobs, are_all=True)
     return 0
 
 

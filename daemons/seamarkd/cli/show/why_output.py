@@ -16,7 +16,15 @@ from seamarkd.common.jobs import first_line
 from seamarkd.common.older_releases import with_outcomes
 from seamarkd.common.timeline import Segment, beginning, cost, on_one_clock, outcome, segments, total
 from seamarkd.views.checks import suspect_lines, verdict_line
-from seamarkd.views.failures import describe, first_check, further_failures, has_phases, subject_of, what_followed
+from seamarkd.views.failures import (
+    describe,
+    first_check,
+    further_failures,
+    grouped,
+    has_phases,
+    subject_of,
+    what_followed,
+)
 from seamarkd.views.text import date_and_time, printable, styled
 
 BAR_WIDTH = 24
@@ -113,11 +121,11 @@ def _show_incident(console: Console, incident: Incident, history: History, *, ev
     _explain_hang(console, first)
     if check := first_check(first):
         console.print(styled(f"   {check}"))
-    for other in further_failures(incident):
-        console.print(styled(f"   also {describe(other)}"))
-        _explain_hang(console, other)
-    for other in incident.consequences:
-        console.print(styled(f"   consequence: {subject_of(other)}: {first_line(other.cause.text)}"))
+    for others in grouped(further_failures(incident)):
+        console.print(styled(f"   also {describe(*others)}"))
+        _explain_hang(console, others[0])
+    for others in grouped(incident.consequences):
+        console.print(styled(f"   consequence: {subject_of(*others)}: {first_line(others[0].cause.text)}"))
     facts = [f"{name}: {text}" for name, text in outcome(incident)]
     for line in what_followed(incident):
         console.print(styled(f"   {line}"))

@@ -96,7 +96,7 @@ def verify(
     arguments: tuple[str, ...],
     **run_options: Any,
 ) -> int:
-    """Tests whether SCRIPT, or a command, really survives a fault.
+    """Tests whether SCRIPT, or a command, really survives a failure.
 
     It runs the script for a few optimizer steps, and then again while it kills rank 0, another rank, and all ranks. It
     compares parameters, buffers, optimizers, learning rates, tracked objects and output files, and names the first

@@ -131,7 +131,7 @@ def _likely_cause(pair: Pair, reference: Trace) -> str:
     if not pair.step.kills:
         return "That was before the first kill, so the script is not always deterministic."
     if pair.is_restored:
-        return "Training resumed with this value: it is not saved and restored, or a fault skips its update."
+        return "Training resumed with this value: it is not saved and restored, or a failure skips its update."
     if value and value.is_tensor and pair.distance < ROUNDING:
         return (
             "Such a small difference often comes from the reduction order. Does DDP have find_unused_parameters=True?"

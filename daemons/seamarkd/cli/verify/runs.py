@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from seamark._base.environment import VERIFY_SEED
 from seamark.verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
+from seamarkd.cli.terminal import can_redraw
 from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.common.counts import counted
 from seamarkd.config.directories import run_directory
@@ -143,7 +144,7 @@ class Runs:
         if not in_time:
             self.failure = [f"no optimizer has made a step for {self._step_timeout:g} s (--step-timeout)", *_log(files)]
         elif trace.stop and trace.stop.why == "fault":
-            self.failure = ["the script has had a fault of its own, and was restarted", *_log(files)]
+            self.failure = ["the script has had a failure of its own, and was restarted", *_log(files)]
         elif job.returncode and (trace.stop is None or trace.stop.why == "end"):
             begin = next((at for at, line in enumerate(lines) if line.startswith((LOG_TAIL, f"job {name} "))), 0)
             # The lines after the result are about saves in the scratch directory.
@@ -159,7 +160,7 @@ class Runs:
 
     def _follow(self, job: subprocess.Popen[bytes], files: RunFiles, title: str) -> bool:
         """Shows the progress until the job has ended or has to be stopped; False if it takes too long for a step."""
-        is_terminal = sys.stderr.isatty()
+        is_terminal = can_redraw()
         began = step_at = time.monotonic()
         step, shown, shown_at = 0, "", began - PRINT_INTERVAL
         try:

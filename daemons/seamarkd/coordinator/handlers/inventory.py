@@ -247,7 +247,7 @@ class Inventory:
         notice = ""
         if job.left_alone:
             sentence = f"runs without the coordinator, which was restored from a copy: {job.left_alone}"
-            notice = f"{sentence}. No rank is replaced after a fault. To end it: {seamark_command('cancel', name)}"
+            notice = f"{sentence}. No rank is replaced after a failure. To end it: {seamark_command('cancel', name)}"
         return JobStatus(
             request=request,
             job=name,

@@ -39,6 +39,7 @@ from seamarkd.common.detectors import (
     hangs_with_its_job,
     is_bad_step,
     is_only_silent,
+    kind_in_words,
 )
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE, first_line
@@ -254,7 +255,7 @@ class LighthouseEvents:
         if job.state in ("STARTING", "RUNNING") and not is_in_drill(job):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
             # What follows is not decided yet: the job may also end, or go on without the rank.
-            job.texts.sentence = f"failure: {who} {failure.kind} ({first_line(failure.cause.text)})"
+            job.texts.sentence = f"failure: {who} {kind_in_words(failure)} ({first_line(failure.cause.text)})"
             if is_bad_step(failure.cause):
                 job.texts.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
             elif failure.cause.kind == "joined":
@@ -330,7 +331,7 @@ class LighthouseEvents:
             and not job.software.new_keepers
         ):
             job.texts.notice = (
-                f"the same fault keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
+                f"the same failure keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
                 f"end the job with {seamark_command('cancel', job.spec.name)}, or use RetryController(max_iterations=N)"
             )
 

@@ -168,7 +168,7 @@ class Quarantine:
         at, job = self._checking[node]
         if now - at > CHECKED_WITHIN or not self._history.is_known(node):
             return []
-        evidence = f"after a fault of job {job.spec.name}, a health check failed: {known.unhealthy}"
+        evidence = f"after a failure of job {job.spec.name}, a health check failed: {known.unhealthy}"
         # A check is better evidence than any trial.
         is_on_trial = node in self._cluster.trials
         if not is_on_trial and decide(self._case(now, job, node, None)).kind != "quarantine":
@@ -249,16 +249,20 @@ class Quarantine:
         if verdict.kind == "quarantine":
             return self._quarantine(now, job, node, evidence, trial)
         history.set_trial(node, trial)
-        history.add_event(now, node, "trial", f"{evidence}; the job leaves, to see whether its faults end", trial.name)
-        return self._tell(job, f"the job leaves node {node}, to see whether its faults end: {evidence}")
+        history.add_event(
+            now, node, "trial", f"{evidence}; the job leaves, to see whether its failures end", trial.name
+        )
+        return self._tell(job, f"the job leaves node {node}, to see whether its failures end: {evidence}")
 
     def _blame_script(self, now: float, job: Job, node: str, sign: Sign, left: Sequence[str]) -> list[Effect]:
         for suspect in (node, *left):
             self._history.excuse(suspect, job.origin.submission)
         for cleared in left:
-            self._history.clear(now, cleared, f"the fault of job {job.spec.name} came again on node {node}", keep=True)
+            self._history.clear(
+                now, cleared, f"the failure of job {job.spec.name} came again on node {node}", keep=True
+            )
         so = f"{listed(sorted(left))} {'are' if len(left) > 1 else 'is'} cleared"
-        went_on = f"the fault came again on node {node} ({sign.text}), so {so}"
+        went_on = f"the failure came again on node {node} ({sign.text}), so {so}"
         return (
             self._tell(job, f"the cause is the script or its data, not a host: {went_on}", NOT_THE_HOST) if left else []
         )
@@ -300,7 +304,7 @@ class Quarantine:
                 if is_confirmed(trial, at, len(slots_by_node(job)), is_success_enough=is_enough):
                     self._confirm(now, node, trial)
                 else:
-                    why = f"job {trial.name} has ended before it showed that its faults came from this host"
+                    why = f"job {trial.name} has ended before it showed that its failures came from this host"
                     history.clear(now, node, why, keep=True)
             elif self._is_needed(job, node, trial):
                 history.clear(now, node, f"job {trial.name} would wait for ever without this host", keep=True)
@@ -325,7 +329,7 @@ class Quarantine:
         elif trial.signs >= REPEATS:
             self._history.quarantine(now, node, f"{trial.evidence}, and then ran well on another node", None)
         else:
-            self._history.clear(now, node, "one fault is not enough for a quarantine", keep=True)
+            self._history.clear(now, node, "one failure is not enough for a quarantine", keep=True)
 
     # --- moves -----------------------------------------------------------------------------------------------
 

@@ -161,7 +161,7 @@ class Reachability:
             return []
         nodes = _nodes_of(cluster, job)
         if apart := explained(nodes, unproven):
-            return self._warn(job, f"after a fault, {apart}{FIREWALL}")
+            return self._warn(job, f"after a failure, {apart}{FIREWALL}")
         if job.texts.notice == job.texts.firewall_notice:
             job.texts.notice = ""
         cut_off = unreachable(cluster.links, among=nodes)

@@ -451,7 +451,7 @@ def test_the_state_of_a_communication_hook_is_named(call, caplog) -> None:
     ddp.register_comm_hook(PowerSGDState(None), powerSGD_hook)
     for _ in live.steps(1):
         live.commit()
-    assert "a fault resets the PowerSGDState of DDP's communication hook" in caplog.text
+    assert "a failure resets the PowerSGDState of DDP's communication hook" in caplog.text
 
 
 @pytest.mark.parametrize("training", [True, False])

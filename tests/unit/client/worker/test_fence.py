@@ -64,7 +64,7 @@ def test_a_save_that_outlasts_its_invalid_iteration_is_refused(interrupter: Inte
             fence.current = Fence(interrupter, 1)
             return set, ()
 
-    with pytest.raises(checkpoints.CheckpointError, match="step_00000001.pt is not saved: a fault has ended"):
+    with pytest.raises(checkpoints.CheckpointError, match="step_00000001.pt is not saved: a failure has ended"):
         checkpoints.save(tmp_path, 1, SlowPayload())
     assert checkpoints.latest(tmp_path) is None
     assert checkpoints.save(tmp_path, 1, "of the next iteration").exists()

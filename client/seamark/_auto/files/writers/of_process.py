@@ -24,6 +24,7 @@ from seamark._auto.files.writers.writings import Writings
 from seamark._auto.phases import IN_LOOP, ScriptPosition
 from seamark._auto.record.events import Event, Kind, RunRecord, Wrote, only
 from seamark._auto.record.pieces import Piece
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ class Writers:
             with contextlib.suppress(OSError):
                 if since < os.path.getmtime(path) < self._started_at - 0.05:
                     tell_user(
-                        f"a repeated step has read {os.path.relpath(path)}, which later steps had already changed, so "
+                        f"a repeated step has read {shown_path(path)}, which later steps had already changed, so "
                         "the result may differ from that of an undisturbed run"
                     )
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from seamark._auto.files.aside import Aside
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
 MOST_FILES, LARGEST = 64, 64 << 20
@@ -81,8 +82,8 @@ class Rewrites:
                     return
                 self._sizes.pop(path, None)
                 tell_user(
-                    f"the resumed script has rewritten {os.path.relpath(path)} without its earlier content, which is "
-                    f"kept as {os.path.relpath(self._aside.put_beside(piece))}. The script probably writes it from an "
+                    f"the resumed script has rewritten {shown_path(path)} without its earlier content, which is "
+                    f"kept as {shown_path(self._aside.put_beside(piece))}. The script probably writes it from an "
                     "object that snapshots don't cover"
                 )
 

@@ -17,6 +17,7 @@ from seamark._auto.files.aside import Aside
 from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_SEEN = 10_000
@@ -72,7 +73,7 @@ class Streams:
         """Tells the user once about each kind of stream that is open."""
         new = {path: key for path in sorted(self._open) if (key := names.pattern_of(path)) not in self._told}
         self._told.update(new.values())
-        if shown := tuple(map(os.path.relpath, new)):
+        if shown := tuple(map(shown_path, new)):
             tell_user(
                 f"the script keeps {some(shown, ', ')} open, and a resume can't continue such a file. It would keep "
                 "the earlier part as NAME.before-step-N, which lacks whatever the writer had not flushed. To avoid "
@@ -108,7 +109,7 @@ class Streams:
                     self._aside.put_back(piece)
                     self._completed(path)
                 elif path in open_at_snapshot:
-                    parts.append(os.path.relpath(self._aside.put_beside(piece)))
+                    parts.append(shown_path(self._aside.put_beside(piece)))
                 else:
                     self._aside.release(piece)
         if parts:

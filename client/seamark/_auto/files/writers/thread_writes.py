@@ -5,12 +5,12 @@ A resume repeats only the steps after the snapshot. So it does not repeat a writ
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 from collections.abc import Collection
 
 from seamark._auto.files.writers.writings import Writings
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_WRITES = 2_000
@@ -70,7 +70,7 @@ class ThreadWrites:
         for path in due:
             del self._unfinished[path]
             self._writings.end(path)
-        if shown := tuple(os.path.relpath(path) for path in due):
+        if shown := tuple(shown_path(path) for path in due):
             tell_user(
                 f"a thread of the script was writing {some(shown, ', ')} when its process ended, and no repeated step "
                 "writes that again. The file may be incomplete, and what the thread would have done next is missing",

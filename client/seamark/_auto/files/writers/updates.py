@@ -21,6 +21,7 @@ from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
 from seamark._auto.record.pieces import Piece
 from seamark._base.job_settings import OWN_FILES
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_NEW = 2_000
@@ -133,7 +134,7 @@ class FileUpdates:
                     self._refill(path, piece) if path in held else self._aside.put_back(piece)
                 except OSError:
                     with contextlib.suppress(OSError):
-                        parts.append(os.path.relpath(self._aside.put_beside(piece)))
+                        parts.append(shown_path(self._aside.put_beside(piece)))
         if parts:
             tell_user(f"the resume can't continue some files, so their earlier parts are kept as {some(parts, ', ')}")
 
@@ -150,7 +151,7 @@ class FileUpdates:
                 ahead += [path] * (path in saved or self._changed_at[path] > snapshot_at)
             elif not each.in_setup and self._changed_at[path] > snapshot_at:
                 ahead.append(path)
-        if shown := tuple(map(os.path.relpath, ahead)):
+        if shown := tuple(map(shown_path, ahead)):
             tell_user(
                 f"the resume can't take {some(shown, ', ')} back to step {self._aside.step}, so the repeated steps may "
                 f"be in there twice. {LIMITS if self._own.issuperset(ahead) else CURE}",
@@ -159,7 +160,7 @@ class FileUpdates:
 
     def explain_failed_setup(self) -> None:
         """Names the files that the failed setup code has opened, and that it had to create the first time."""
-        if found := [*map(os.path.relpath, self._files.keys() & self._changed_at.keys() & self._new - self._own)]:
+        if found := [*map(shown_path, self._files.keys() & self._changed_at.keys() & self._new - self._own)]:
             tell_user(f"the restarted script has found its earlier {some(found, ', ')}, and may fail for that. {CURE}")
 
     def _is_over(self, path: str) -> bool:
@@ -180,7 +181,7 @@ class FileUpdates:
     def _warn(self, paths: list[str]) -> None:
         new = {path: key for path in paths if (key := names.pattern_of(path)) not in self._told}
         self._told.update(new.values())
-        if shown := tuple(map(os.path.relpath, new)):
+        if shown := tuple(map(shown_path, new)):
             tell_user(
                 f"training changes {some(shown, ', ')} in place, and a resume can't take that back: the file may then "
                 f"have some steps twice, or lack some. {LIMITS}",

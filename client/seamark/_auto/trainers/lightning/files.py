@@ -31,6 +31,7 @@ from seamark._auto.trainers.lightning.loop import (
     trained_batches,
 )
 from seamark._base.patching import replaced, wrapped
+from seamark._base.shown_paths import shown_path
 from seamark._torch.group import of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 
@@ -179,9 +180,7 @@ class _Table:
         self._last = _checksum_of(rows[-1]) if rows[1:] else 0
         run = current_run()
         if run and run.parent and rows and last not in (0, self._last):
-            tell_user(
-                f"{os.path.relpath(self._path)} is continued, but it no longer has the rows that the parent wrote"
-            )
+            tell_user(f"{shown_path(self._path)} is continued, but it no longer has the rows that the parent wrote")
         if rows:
             # A run with a parent has got the file only now.
             self._writer.metrics_keys = rows[0]

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from seamark._auto.trainers.own_checkpoints.first_checkpoint import has_restarted
 from seamark._base.environment import JOB
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import report_found, tell_user
 from seamark.checkpointing.files import make_directory
 from seamark.checkpointing.job_lock import lock_directory, new_job_label, unlock_all
@@ -66,4 +67,4 @@ def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
 def tell_of_continuing(step: int, checkpoint: Path) -> None:
     """Tells the user from which step and checkpoint training resumes."""
     report_found(checkpoint.parent, step)
-    tell_user(f"the training continues after step {step}, from {checkpoint}")
+    tell_user(f"the training continues after step {step}, from {shown_path(checkpoint)}")

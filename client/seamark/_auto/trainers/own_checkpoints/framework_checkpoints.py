@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 from seamark._auto.files.aside import rename_damaged
+from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
 log = logging.getLogger("seamark")
@@ -44,8 +45,8 @@ def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
     path = checkpoint / f"rng_state_{rank}.pth"
     if path.exists() and not zipfile.is_zipfile(path):
         tell_user(
-            f"an RNG state file in {checkpoint} is truncated. Its rank resumes with a different RNG state, so the "
-            "result may differ from that of an undisturbed run"
+            f"an RNG state file in {shown_path(checkpoint)} is truncated. Its rank resumes with a different RNG "
+            "state, so the result may differ from that of an undisturbed run"
         )
         rename_damaged(path)
 

@@ -186,14 +186,14 @@ class TitanLoop:
         checkpoints = self._parts.checkpoints
         if step and own_rank() == 0 and checkpoints and checkpoints.newest_step() < step:
             tell_user(
-                f"training resumes, but the fault has interrupted the write of its checkpoint of step {step}. To keep "
-                f"every checkpoint, set {checkpoints.setting}=disabled"
+                f"training resumes, but the failure has interrupted the write of its checkpoint of step {step}. To "
+                f"keep every checkpoint, set {checkpoints.setting}=disabled"
             )
 
     def _name_shuffle_buffer(self) -> None:
         if own_rank() == 0 and has_shuffle_buffer(self._parts.loader):
             tell_user(
-                "the state of a shuffled stream lacks the samples in its buffer, so after a fault the run gets other "
+                "the state of a shuffled stream lacks the samples in its buffer, so after a failure the run gets other "
                 "samples, as it does when it resumes from a checkpoint: to avoid that, load the dataset without "
                 "streaming"
             )

@@ -66,7 +66,7 @@ def no_further(job: Job) -> str:
     also = ", also in new processes" if faults[0].run.generation < job.generation else ""
     hangs = hangs_with_its_job(_root(_first_incident(job)))
     cure = f"; if a line is only slow, {MORE_TIME}" if hangs else ""
-    return f"{len(faults)} faults without progress{also}; first cause: {cause}{cure}"
+    return f"{len(faults)} failures without progress{also}; first cause: {cause}{cure}"
 
 
 def with_findings(job: Job, result: str) -> str:

@@ -46,7 +46,7 @@ def without_copy(report: JobCode) -> str:
     """The note about a node on which the job has no copy of Seamark."""
     return (
         f"Seamark could not be copied for this job on node {report.node} ({report.not_copied}): after an upgrade "
-        "there, the next fault restarts all ranks, and changes of the script may go unnoticed"
+        "there, the next failure restarts all ranks, and changes of the script may go unnoticed"
     )
 
 

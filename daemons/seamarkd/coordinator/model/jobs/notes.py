@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import OTHER_NOTE, Note
+from seamarkd.common.rank_notes import joined
 
 MOST_NOTES = 50
 LONGEST_NOTE = 2_000
@@ -28,6 +31,16 @@ def add_coded_note(notes: list[str], coded_notes: list[Note], note: Note) -> boo
     if is_new and has_room and is_special(note):
         coded_notes.append(replace(note, text=notes[-1]))
     return is_new
+
+
+def join_note(notes: list[str], text: str, own_numbers: Collection[int], world_size: int) -> bool:
+    """Joins a rank's note with the same note of other ranks, as `joined` does. Returns whether there was one."""
+    text = shortened(text, LONGEST_NOTE)
+    for index, known in enumerate(notes):
+        if both := joined(known, text, own_numbers, world_size):
+            notes[index] = both
+            return True
+    return False
 
 
 def is_special(note: Note) -> bool:

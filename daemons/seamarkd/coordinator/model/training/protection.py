@@ -19,7 +19,7 @@ LATE_AFTER, LATE_FACTOR, LATE_STEPS = 120.0, 5, 5
 
 They are in seconds, in usual snapshot intervals, and in steps.
 """
-NO_ROOM = "it takes no snapshots, because a host has no memory for them: each fault rolls back to a checkpoint"
+NO_ROOM = "it takes no snapshots, because a host has no memory for them: each failure rolls back to a checkpoint"
 NO_COPIES = (
     "no other host gets its snapshots, because one has too little memory: losing a host rolls back to a checkpoint"
 )
