@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the generated parts of the manual: the Python API, the commands, the settings and the patches.
+"""Writes the generated parts of the manual: the Python API, the commands, the settings, the metrics and the patches.
 
     scripts/generate_docs.py
 
@@ -30,6 +30,7 @@ from seamark._base.job_settings import SECTIONS
 from seamark._base.setting_types import JobSetting
 from seamarkd.cli.main import cli
 from seamarkd.config.settings import KEYS
+from seamarkd.metrics.catalogue import BY_ROLE
 
 DAEMONS = ("lighthouse", "coordinator", "agent", "web")
 HELP_WIDTH = 110
@@ -93,6 +94,16 @@ def default_of(setting: JobSetting[object]) -> str:
     return f"{setting.default:g}"
 
 
+def metrics() -> Iterator[str]:
+    rows = ["| Metric | Labels | Daemons | Description |", "|---|---|---|---|"]
+    for metric in dict.fromkeys(metric for exported in BY_ROLE.values() for metric in exported):
+        roles = [role for role, exported in BY_ROLE.items() if metric in exported]
+        daemons = "all" if len(roles) == len(BY_ROLE) else ", ".join(roles)
+        labels = ", ".join(f"`{label}`" for label in metric.labels)
+        rows.append(f"| `{metric.name}` | {labels} | {daemons} | {metric.help} |")
+    yield "\n".join(rows)
+
+
 def patches(table: tuple[patch_table.Patch, ...]) -> Iterator[str]:
     rows = ["| Target | When | Purpose | Source |", "|---|---|---|---|"]
     for row in table:
@@ -112,6 +123,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "commands": commands,
     "daemon-settings": daemon_settings,
     "job-variables": job_variables,
+    "metrics": metrics,
     "permanent-patches": lambda: patches(patch_table.PERMANENT),
     "temporary-patches": lambda: patches(patch_table.TEMPORARY),
     "registered-hooks": lambda: patches(patch_table.REGISTERED),

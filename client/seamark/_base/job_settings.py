@@ -61,11 +61,11 @@ MAX_REPLAY: JobSetting[float | None] = _declare(
 MIRROR_EVERY: JobSetting[float | None] = _declare(
     "SEAMARK_MIRROR_EVERY", INTERVAL, None,
     "The minimum time between copies of a snapshot to another host.",
-    "operate/hosts.md#copies-of-snapshots", "automatic")
+    "train/snapshots.md#copies-on-another-host", "automatic")
 MIRROR_INTERFACE = _declare(
     "SEAMARK_MIRROR_INTERFACE", Text(), "",
     "The network interface for these copies. It must exist on every host.",
-    "operate/hosts.md#copies-of-snapshots", "Gloo's interface")
+    "train/snapshots.md#copies-on-another-host", "Gloo's interface")
 SAVE_EVERY: JobSetting[float | None] = _declare(
     "SEAMARK_SAVE_EVERY", INTERVAL, None,
     "The time from the end of a checkpoint of `track` or `--auto-resume` to the next. The script's `save_every` takes "

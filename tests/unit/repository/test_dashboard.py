@@ -48,11 +48,6 @@ def test_the_dashboard_shows_every_metric_that_an_operator_needs() -> None:
     }
 
 
-def test_the_page_explains_every_metric() -> None:
-    page = (ROOT / "docs/operate/monitoring.md").read_text()
-    assert {name for name in METRICS if f"`{name}`" not in page} == set()
-
-
 def test_every_rule_has_a_runbook_and_a_test() -> None:
     text, tested = RULES.read_text(), (ROOT / "tests/conformance/alert_rules.yml").read_text()
     alerts = re.findall(r"- alert: (\w+)", text)

@@ -54,4 +54,4 @@ def test_the_generated_pages_are_up_to_date() -> None:
 
 
 def test_the_table_of_host_plans_is_what_the_rule_computes() -> None:
-    assert host_plans.table() in (ROOT / "docs/train/snapshots.md").read_text()
+    assert host_plans.table() in (ROOT / "benchmarks/README.md").read_text()

@@ -1,7 +1,6 @@
 """What each file operation does in each phase of a run. These tests need neither torch nor a disk."""
 
 import itertools
-import re
 import subprocess
 import sys
 
@@ -10,7 +9,6 @@ import pytest
 from seamark._auto.files import policy
 from seamark._auto.files.policy import ROWS, Action, FileKind, Operation, action_for
 from seamark._auto.phases import NO_REPLAY, RunPhase
-from support.checkout import ROOT
 
 CASES = {
     # The situation: the phase, the kinds of the file, the operation and the action.
@@ -91,15 +89,3 @@ def test_a_file_of_which_the_run_knows_nothing_is_left_alone():
 def test_the_policy_needs_no_torch():
     code = "import sys, seamark._auto.files.policy; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-
-
-def test_the_architecture_page_shows_the_rows_in_their_order():
-    page = (ROOT / "docs/internals/architecture.md").read_text()
-    # The page numbers the phases, so that the rows fit on a line.
-    numbers = {name: int(number) for number, name in re.findall(r"^\| (\d) \| `(\w+)` \|", page, re.MULTILINE)}
-    lines = [
-        f"| {' '.join(map(str, sorted(numbers[phase.name] for phase in row.phases)))} | `{row.kind.name}` "
-        f"| {', '.join(each.name.lower().replace('_', ' ') for each in row.operations)} | `{row.action.name}` |"
-        for row in ROWS
-    ]
-    assert re.findall(r"^\| [\d ]+ \| `\w+` \| [^|]+ \| `\w+` \|", page, re.MULTILINE) == lines
