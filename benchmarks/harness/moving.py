@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import shutil
 import signal
-import statistics
 from pathlib import Path
 from typing import Any
 
@@ -26,20 +24,14 @@ WARM = "this node is its warm spare"
 
 
 class Moving(Hosts):
-    """The hosts and their job.
+    """The hosts and their job. The network has four hosts."""
 
-    Args:
-        home, network: as for ``Hosts``; the network has four hosts.
-        sources: the checkout whose Seamark runs.
-    """
-
-    def __init__(self, home: Path, network: Network, sources: Path = REPOSITORY) -> None:
+    def __init__(self, home: Path, network: Network) -> None:
         super().__init__(home, network, slots=1)
-        self._sources = sources
 
     def environment(self, host: Host, name: str) -> dict[str, str]:
         """What a process under this name has on this host."""
-        path = os.pathsep.join(str(self._sources / part) for part in ("client", "daemons"))
+        path = os.pathsep.join(str(REPOSITORY / part) for part in ("client", "daemons"))
         return super().environment(host, name) | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "tun0"}
 
     def train(self, kind: str, step: float) -> None:
@@ -73,11 +65,6 @@ class Moving(Hosts):
         """Until the job makes steps without this process."""
         self.wait("a new process", lambda: all(self.last(rank)["pid"] != pid for rank in range(RANKS)), PATIENCE)
         self.wait_steps(3)
-
-    def pause(self, since: int) -> float:
-        """By how many seconds the longest of the steps from this one on was longer than a usual one."""
-        steps = [later - earlier for earlier, later in itertools.pairwise(self.finished())]
-        return max(steps[max(since - 1, 0) :]) - statistics.median(steps)
 
     def free_node(self) -> str:
         """The node without a rank."""

@@ -184,7 +184,6 @@ def test_daemons_keepers_and_ranks_killed_at_random_moments(tmp_path: Path) -> N
         "most_ranks_at_once": max(map(len, census.found)),
     }
     command = f"SEAMARK_SEED={SEED} scripts/test.sh --long tests/integration/daemons/test_daemon_soak.py -rP"
-    # This is what benchmarks/results/daemon_soak.json holds.
     print(json.dumps({**facts, "command": command, **results.closing(True), **record}, indent=1))
 
 
