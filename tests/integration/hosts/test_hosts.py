@@ -1,35 +1,21 @@
-"""``scripts/cluster-up.sh`` brings up two hosts, a job runs across both, and nothing of them is left.
-
-The ``ssh`` that comes first in PATH runs each command in directories of its own; each host has a loopback address.
-"""
+"""``scripts/cluster-up.sh`` brings up two hosts, a job runs across both, and nothing of them is left."""
 
 from __future__ import annotations
 
-import contextlib
 import os
-import random
 import shlex
 import subprocess
-import sys
-from pathlib import Path
 
-import psutil
 import pytest
 
 from support.checkout import ROOT
+from support.loopback_hosts import two_hosts
 from support.proofs import size
-from support.standalone import TORCH, descendants_of, wait_for
+from support.standalone import TORCH, wait_for
 
 pytestmark = pytest.mark.suite
 
 SCRIPTS = ROOT / "scripts"
-SSH = """#!/usr/bin/env bash
-while [[ $1 == -* ]]; do [[ $1 == -o ]] && shift; shift; done
-mkdir -p "$HOSTS/$1" && cd "$HOSTS/$1" || exit 255
-export HOME=$PWD
-export XDG_RUNTIME_DIR=$PWD/run XDG_STATE_HOME=$PWD/state
-exec bash -c "$2"
-"""
 EVERYBODY = ("client.key", "daemon.key", "first.key", "operator.key")
 SCRIPT = """
 import os, pathlib, torch, torch.distributed as dist
@@ -40,33 +26,11 @@ pathlib.Path(os.environ["OUT"], os.environ["RANK"]).write_text(f"{int(total)} {o
 """
 
 
-def killed(marker: str) -> list[psutil.Process]:
-    """Kills what there is with this directory in its environment or arguments."""
-    found = descendants_of(marker)
-    for process in found:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.kill()
-    return found
-
-
 @pytest.mark.proof
 @pytest.mark.parametrize("keyed", size([True], [True, False]), ids="keyed={}".format)
 def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPathFactory, keyed: bool) -> None:
     home = tmp_path_factory.mktemp("h")
-    # The daemons' ports are the usual ones, so the addresses have to be nobody else's.
-    head, other = (f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{last}" for last in (1, 2))
-    (home / "hosts").mkdir()
-    (home / "ssh").write_text(SSH)
-    (home / "ssh").chmod(0o755)
     (home / "script.py").write_text(SCRIPT)
-    hosts = f"{head} slots=1 node=first\n{other} slots=1 node=second\n"
-    (home / "hostfile").write_text(hosts)
-    env = {
-        **{name: value for name, value in os.environ.items() if not name.startswith("SEAMARK_")},
-        "PATH": f"{home}:{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "HOSTS": str(home / "hosts"),
-        "OUT": str(home),
-    }
 
     def script(*command: str) -> str:
         done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
@@ -76,7 +40,10 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
     # Never a unit on the machine of the tests.
     options = ["--no-boot", *(["--keys", str(home / "suite")] if keyed else [])]
     up = [str(SCRIPTS / "cluster-up.sh"), *options, str(home / "hostfile")]
-    try:
+    with two_hosts(home) as (head, other, env):
+        env["OUT"] = str(home)
+        hosts = f"{head} slots=1 node=first\n{other} slots=1 node=second\n"
+        (home / "hostfile").write_text(hosts)
         for _ in range(2):
             script(*up)
         # Both hosts find the suite by the settings that were written there.
@@ -107,8 +74,3 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
 
             wait_for("the head to refuse the second host's agent", refused)
         script(str(SCRIPTS / "cluster-down.sh"), str(home / "hostfile"))
-    except BaseException:
-        # Whatever state it was left in: nobody else would end it.
-        wait_for("nothing to be left", lambda: not killed(str(home)), 20.0)
-        raise
-    wait_for("processes of both hosts to end", lambda: not descendants_of(str(home)), 20.0)

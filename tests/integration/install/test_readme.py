@@ -1,8 +1,9 @@
-"""The commands and the code of README.md do what it says."""
+"""The commands and the code of README.md, and of the page about ``track``, do what these say."""
 
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,18 +12,38 @@ from pathlib import Path
 import pytest
 
 from support.checkout import ROOT
+from support.loopback_hosts import two_hosts
 from support.standalone import descendants_of, wait_for
 from support.suite import Suite
 from support.torch_versions import needs_fsdp2_on_cpus
 
 README = (ROOT / "README.md").read_text()
 TUTORIAL = (ROOT / "docs/start/tutorial.md").read_text()
-RUN_BY_OTHERS = {
-    "scripts/test.sh": ".ci/run",
-    "scripts/first-gpu-run.sh": "tests/gpu/test_first_gpu_run.py",
-    "accelerate launch": "tests/integration/auto_resume/test_launched_ranks.py",
-}
-"""These would run this test again, or take much longer."""
+AROUND_THE_FUNCTION = """
+import os, signal, seamark, torch, torch.distributed as dist
+
+def train_step(step):
+    dist.all_reduce(torch.ones(1))
+    if dist.get_rank() == 0:
+        print("step", step, "in", os.getpid(), flush=True)
+    elif step == 40 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+{}
+"""
+AROUND_THE_SHARDS = """
+import os, signal, seamark
+
+def infer(indices):
+    if 350 in indices and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+    with open("results", "a") as results:
+        results.write("".join(f"{{index}}\\n" for index in indices))
+
+{}
+"""
 AROUND_THE_LOOP = """
 import seamark, torch
 model = torch.nn.Linear(1, 1)
@@ -41,9 +62,10 @@ def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
 
 
-def commands() -> list[str]:
-    """Those of the blocks, without their comments."""
-    return [line.partition("#")[0].strip() for line in "".join(blocks(README, "bash")).splitlines()]
+INSTALL, CHECKOUT, CLUSTER, WRAPPED, SHARDED = (block.splitlines() for block in blocks(README, "bash"))
+FUNCTION, SHARDS = blocks(README, "python")
+(SCRIPT,) = blocks(TUTORIAL.replace("time.sleep(0.3)", "time.sleep(0.02)"), "python")
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -61,41 +83,56 @@ def typed(lines: list[str], directory: Path, env: dict[str, str]) -> str:
     return done.stdout + done.stderr
 
 
-def test_the_commands_that_are_left_out_here_are_run_by_others() -> None:
-    for command, runner in RUN_BY_OTHERS.items():
-        assert command in README
-        assert command.split()[0] in (ROOT / runner).read_text()
-
-
-@pytest.mark.integration
-@pytest.mark.timeout(900)
 @needs_fsdp2_on_cpus
-def test_a_new_clone_runs_the_quickstart_and_the_example(tmp_path: Path, env: dict[str, str]) -> None:
-    clone, *others = (line for line in commands()[2:] if line not in RUN_BY_OTHERS)
+def test_a_new_clone_runs_the_quickstart(tmp_path: Path, env: dict[str, str]) -> None:
+    clone, quickstart, test = CHECKOUT
     # With this environment, scripts/install.sh finds all installed and downloads nothing.
-    output = typed([clone.replace("URL", str(ROOT)), f"ln -s {sys.prefix} .venv", *others], tmp_path, env)
+    output = typed([clone.replace("URL", str(ROOT)), f"ln -s {sys.prefix} .venv", quickstart], tmp_path, env)
     assert "equal: the kills have not changed the result" in output
-    assert "auto-resume is attached to the loop at examples/train_fsdp.py" in output
+    assert test.split()[0] in (ROOT / ".ci/run").read_text().splitlines()
 
 
-@pytest.mark.integration
-@pytest.mark.timeout(900)
-def test_the_first_command_and_those_in_the_text_run_a_script_for_torchrun(tmp_path: Path, env: dict[str, str]) -> None:
-    (script,) = blocks(TUTORIAL, "python")
-    (tmp_path / "train.py").write_text(script.replace("time.sleep(0.3)", "time.sleep(0.02)"))
-    first = commands()[1]
-    assert "step 99 loss" in typed([first], tmp_path, env)
+def test_the_first_command_runs_a_script_for_torchrun_alone_and_on_a_host(tmp_path: Path, env: dict[str, str]) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    _, run = INSTALL
+    assert "step 99 loss" in typed([run], tmp_path, env)
+    on_the_host = ["seamark up", run.replace(" --standalone", ""), "seamark down"]
+    assert "step 99 loss" in typed(on_the_host, tmp_path, env)
 
-    in_text = [command for command in re.findall(r"`(seamark [^`]+)`", README) if not command.endswith(" --")]
-    verify, up, status, why, usage = in_text
-    assert "EQUAL bit by bit" in typed([verify], tmp_path, env)
-    output = typed([up, first.replace(" --standalone", ""), status, why, usage, "seamark down"], tmp_path, env)
+
+def test_the_cluster_trains_on_both_hosts(tmp_path_factory: pytest.TempPathFactory) -> None:
+    home = tmp_path_factory.mktemp("h")
+    with two_hosts(home) as (head, other, env):
+        # Never a unit on the machine of the tests.
+        lines = "\n".join(CLUSTER).replace("cluster-up.sh", "cluster-up.sh --no-boot")
+        lines = lines.replace("gpu-01", head).replace("gpu-02", other)
+        (home / "hosts" / head).mkdir()
+        (home / "hosts" / head / "train.py").write_text(SCRIPT)
+        (home / "hosts" / head / "scripts").symlink_to(ROOT / "scripts")
+        output = typed([shlex.join(["ssh", head, f"set -e\n{lines}"])], home, env)
     assert "step 99 loss" in output
+    assert "all 4 ranks completed" in output
 
 
-@pytest.mark.integration
+def test_the_wrapped_function_continues_in_the_same_process(tmp_path: Path, env: dict[str, str]) -> None:
+    (tmp_path / "wrapped.py").write_text(AROUND_THE_FUNCTION.format(FUNCTION))
+    output = typed(WRAPPED, tmp_path, env)
+    steps, pids = zip(*re.findall(r"^step (\d+) in (\d+)$", output, re.MULTILINE), strict=True)
+    assert "1 restart" in output
+    assert len(set(pids)) == 1
+    assert set(map(int, steps)) == set(range(100))
+    assert len(steps) <= 101
+
+
+def test_the_shard_of_a_killed_rank_is_retried(tmp_path: Path, env: dict[str, str]) -> None:
+    (tmp_path / "infer.py").write_text(AROUND_THE_SHARDS.format(SHARDS))
+    typed(SHARDED, tmp_path, env)
+    assert (tmp_path / "killed").exists()
+    assert sorted(map(int, (tmp_path / "results").read_text().split())) == list(range(1_000))
+
+
 def test_the_tracked_loop_runs(tmp_path: Path, env: dict[str, str]) -> None:
-    (loop,) = blocks(README, "python")
+    (loop,) = (block for block in blocks((ROOT / "docs/train/track.md").read_text(), "python") if "epochs(10)" in block)
     (tmp_path / "train.py").write_text(AROUND_THE_LOOP.format(loop))
     assert "best 1\n" in typed(["python train.py"], tmp_path, env)
     assert list((tmp_path / "ckpt").glob("*.done"))
