@@ -172,7 +172,7 @@ LOGGER_TIMEOUT = _declare(
 BAD_STEPS = _declare(
     "SEAMARK_BAD_STEPS", Choice(("stop", "skip", "off")), "stop",
     "How to handle a bad step: `stop`, `skip` or `off`.",
-    "train/bad-steps.md")
+    "train/restarts.md#bad-steps")
 TIME_STEPS = _declare(
     "SEAMARK_TIME_STEPS", Switch(), True,
     "Whether the ranks time their steps.",

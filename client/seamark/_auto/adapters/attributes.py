@@ -7,6 +7,10 @@ of a ``defaultdict`` may also be plain objects, such as meters, because its fact
 
 Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. If an opaque
 attribute is replaced, the verdict on a resume names it.
+
+``_state/variables`` can't replace this module. With the trainer's objects as roots of its baseline, a Lightning run
+that started from its own checkpoint resumes with other weights
+(``test_a_training_from_a_checkpoint_continues_as_it_began``).
 """
 
 from __future__ import annotations
