@@ -45,5 +45,5 @@ done
 # PYTHONDONTWRITEBYTECODE, because otherwise every process compiles them again.
 env -u PYTHONDONTWRITEBYTECODE "$venv/bin/python" -c 'import torch._dynamo, torch.nn.parallel, seamark.inprocess.wrapper'
 env -u PYTHONDONTWRITEBYTECODE "$venv/bin/python" -c 'import seamarkd.standalone, supervisor.supervisord'
-env -u PYTHONDONTWRITEBYTECODE "$venv/bin/seamark" --help >/dev/null
+env -u PYTHONDONTWRITEBYTECODE "$venv/bin/seamark" --help-all >/dev/null
 echo "$wanted" >"$venv/seamark-installed"

@@ -139,7 +139,7 @@ def repeated(incident: Incident) -> str:
     """Describes how many completed steps the ranks recomputed. Returns an empty string if unknown."""
     steps = repeated_steps(incident)
     is_exact = _repeated_by_ranks(incident) >= 0
-    count = (steps or "no") if is_exact else f"at least {steps}" if steps else "no known"
+    count = (steps or "no finished") if is_exact else f"at least {steps}" if steps else "no known"
     return f"{count} {'step' if steps < 2 else 'steps'} repeated" if steps >= 0 else ""
 
 

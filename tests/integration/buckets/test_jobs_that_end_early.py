@@ -86,3 +86,12 @@ def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, scrip
         assert f"from step {step}" in done.stderr
         assert "STEP 0 " not in done.stdout
         assert not (machine.home / "ran").exists()
+
+
+def test_a_run_with_other_arguments_is_named_once(tmp_path, script):
+    location = str(tmp_path / "saves")
+    preempted_at(location, script, "--note", "first")
+    with Machine(location, script=(script, "--note", "second"), ranks=1, every=None) as machine:
+        machine.wait(lambda: "auto-resume is attached" in machine.text)
+        machine.preempt()
+        assert machine.text.count("with other arguments") == 1, machine.text

@@ -158,7 +158,7 @@ def test_with_all_hosts_lost_it_continues_from_the_disk(history: History) -> Non
 def test_a_drain_repeats_no_step_and_reads_no_checkpoint(history: History) -> None:
     restart = history.others["drain"]
     assert (len(restart.after.pids), restart.repeated, restart.after.opened) == (3, 0, [])
-    assert "no step repeated" in restart.incident, restart.why
+    assert "no finished step repeated" in restart.incident, restart.why
 
 
 def test_each_step_on_three_hosts_has_the_bits_of_the_plain_script(history: History, tmp_path: Path) -> None:

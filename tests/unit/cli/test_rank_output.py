@@ -183,6 +183,8 @@ def test_the_same_exception_on_several_ranks_is_one_event() -> None:
     moments = [(2, 0.0), (0, 0.1), (1, 0.2), (0, 3.0), (2, 3.1), (1, 60.0)]
     shown = [tracebacks.split(RAISED + b"next\n", rank, now)[0].removesuffix(b"next\n") for rank, now in moments]
     assert shown == [RAISED, b"", b"", short, b"", short]
+    with_tee = Tracebacks(shows_each_rank=True)
+    assert [with_tee.split(RAISED, rank, 0.0)[0] for rank in range(2)] == [RAISED, short]
 
 
 def test_the_traceback_of_a_bad_step_is_left_out() -> None:

@@ -82,7 +82,7 @@ def incident(number: int, text: str) -> Incident:
 def test_the_cost_is_the_time_of_all_ranks_and_the_repeated_steps() -> None:
     fault = incident(1, "x")
     assert cost(replace(fault, stamps={"j/0": Stamps(joined=1.5, first_step=2.0)})) == "1.00 rank-seconds"
-    for steps, said in ((0, "no step"), (1, "1 step"), (7, "7 steps")):
+    for steps, said in ((0, "no finished step"), (1, "1 step"), (7, "7 steps")):
         stamps = {f"j/{rank}": Stamps(first_step=2.0 + rank, repeated_steps=steps) for rank in range(2)}
         assert f"   cost: 3.00 rank-seconds\n   state: {said} repeated\n" in shown([replace(fault, stamps=stamps)])
 

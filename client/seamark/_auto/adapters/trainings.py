@@ -39,6 +39,7 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import barrier, gather, of_rank, own_rank, world_size
 from seamark._worker.connection.notices import some, tell_user
+from seamark.protocol.messages.advice import STOPPED_RUN
 
 SAMPLED_WEIGHTS = 4
 FAILED = 1
@@ -391,5 +392,6 @@ def _name_unused(directories: Iterable[str]) -> None:
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
             "arguments or as another task. To resume that run, use its original command. To continue it with this "
             f"job's arguments, stop this job. After that{run_with(options)}",
+            code=STOPPED_RUN,
             options=options,
         )

@@ -27,6 +27,8 @@ FOR_NEXT_JOB = "for the next job"
 """The code of a note without which the same command would not resume the run."""
 NOT_THE_HOST = "not the host"
 """The code of a note which says that a fault has followed its rank to another host."""
+STOPPED_RUN = "stopped run"
+"""The code of a note which names an unfinished run of the same script with other arguments."""
 OTHER_NOTE = "other"
 """The code of any other note. Only earlier releases leave the code empty."""
 

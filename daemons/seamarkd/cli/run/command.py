@@ -32,7 +32,7 @@ from seamark._base.environment import (
 )
 from seamark._base.job_settings import JOB_SECRET, SECRET
 from seamark._base.shell import seamark_command, shell_word
-from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
+from seamark.protocol.messages import STOPPED_RUN, CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.cli.options import config_option
@@ -302,6 +302,8 @@ def run(
 
             def on_status(status: JobStatus) -> None:
                 earlier_states.pass_on(coordinator)
+                if earlier_states.has_named_run:
+                    follower.leave_out_notes(status, STOPPED_RUN)
                 record(status)
 
             follower.on_status = on_status

@@ -81,7 +81,8 @@ class EarlierStates:
         self._spec = spec
         self._is_launcher = is_launcher
         self._findings = Findings()
-        self._is_printed = False
+        self.has_named_run = False
+        """Whether a stopped run has been named."""
         self._is_sent = False
 
     def start(self) -> None:
@@ -115,8 +116,8 @@ class EarlierStates:
         self._findings = read_directory(self._spec, has_same_disks=self._is_launcher)
 
     def _print(self) -> None:
-        if (stopped := self._findings.stopped) and not self._is_printed:
-            self._is_printed = True
+        if (stopped := self._findings.stopped) and not self.has_named_run:
+            self.has_named_run = True
             for line in lines_about(stopped, sys.argv, self._spec.argv):
                 click.echo(printable(line), err=True)
 

@@ -172,6 +172,10 @@ class Follower:
         """Whether this command has received SIGTERM."""
         return self._signals.terminated
 
+    def leave_out_notes(self, status: JobStatus, code: str) -> None:
+        """Keeps the notes with this code off the terminal, because the command has already said the same."""
+        self._notes.printed.update(note.text for note in status.coded_notes if note.code == code)
+
     def run(self, spec: JobSpec, resume: Resume, copies: str, continue_options: str, host: str = "") -> int:
         """Submits the job and follows it; returns the command's exit code.
 

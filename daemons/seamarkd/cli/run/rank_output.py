@@ -21,7 +21,7 @@ from seamark.protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import Piece
 from seamarkd.cli.rank_logs import Log, RankLogs
 from seamarkd.cli.run.nonblocking_output import drain_stderr, write_all
-from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks
+from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks, Streams
 from seamarkd.common.detectors import BAD_STEP
 from seamarkd.common.jobs import ENDED, LATE
 
@@ -61,10 +61,12 @@ class Raised(NamedTuple):
 class Tracebacks:
     """Shortens a traceback that was printed before, by any rank, to the line with its exception.
 
-    If other ranks raise the very same exception right after it, that is one event, and they get no line.
+    If other ranks raise the very same exception right after it, that is one event, and they get no line. With
+    ``shows_each_rank``, they do.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, shows_each_rank: bool = False) -> None:
+        self._same_event = 0.0 if shows_each_rank else SAME_EVENT
         self._errors: dict[bytes, str] = {}
         """The latest exception of each printed traceback, by its calls and the exception's name."""
         self._latest = Raised(b"", 0.0, set())
@@ -102,7 +104,7 @@ class Tracebacks:
     def _is_shared(self, traceback: bytes, rank: int, now: float) -> bool:
         """Records an exception, and returns whether it belongs to the one that was printed last."""
         latest = self._latest
-        is_shared = traceback == latest.traceback and rank not in latest.ranks and now - latest.at < SAME_EVENT
+        is_shared = traceback == latest.traceback and rank not in latest.ranks and now - latest.at < self._same_event
         if is_shared:
             latest.ranks.add(rank)
         else:
@@ -149,7 +151,7 @@ class RankOutput:
         self._logs = logs
         self._shown = shown
         self.screen = Lines()
-        self.tracebacks = Tracebacks()
+        self.tracebacks = Tracebacks(shows_each_rank=shown.tee != Streams())
         self._held: dict[tuple[int, int, str], bytes] = {}
         """Incomplete tracebacks by (stream, rank, prefix). Each is printed once a poll adds nothing to it."""
         self._lines = {STDERR: self.screen, STDOUT: self.screen if streams_are_joined() else Lines()}
