@@ -55,7 +55,7 @@ class ActivateAllRanks(RankFilter):
 
 @dataclass(frozen=True)
 class MaxActiveWorldSize(RankFilter):
-    """Limits how many ranks take part. The others are warm spares, which wait and replace lost ranks.
+    """Limits how many ranks take part. The others are spares, which wait and replace lost ranks.
 
     Args:
         max_active_world_size: the number of ranks; None for all.
@@ -78,7 +78,7 @@ class MaxActiveWorldSize(RankFilter):
 
 @dataclass(frozen=True)
 class ActiveWorldSizeDivisibleBy(RankFilter):
-    """Makes the number of ranks that take part a multiple of the divisor. The others are warm spares.
+    """Makes the number of ranks that take part a multiple of the divisor. The others are spares.
 
     Args:
         divisor: a number of ranks, for example those of one model-parallel group.

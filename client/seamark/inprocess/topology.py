@@ -35,7 +35,7 @@ class Layer:
 
     Args:
         min_ranks: a group with fewer ranks is dropped.
-        max_ranks: how many ranks of a group take part, None for all. The others are warm spares.
+        max_ranks: how many ranks of a group take part, None for all. The others are spares.
         key_or_fn: names the group of a rank: a string that all ranks share, or a function of a ``State``, which each
             rank calls before it joins.
         flag: accepted and not used.
