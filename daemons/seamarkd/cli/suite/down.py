@@ -15,7 +15,13 @@ from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.checks.config_mismatch import unix_addresses
 from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.installation import forget
-from seamarkd.cli.suite.programs import DOWN_TIMEOUT, POLL, locked_run_directory, settings_of_running
+from seamarkd.cli.suite.programs import (
+    DOWN_TIMEOUT,
+    POLL,
+    locked_run_directory,
+    refuse_other_supervisor,
+    settings_of_running,
+)
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.addresses import connectable
@@ -45,7 +51,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
     \b
     Exit codes:
       0    the daemons are stopped, or none ran
-      1    a daemon does not end
+      1    a daemon does not end, or seamark up has not started the daemons
       2    the coordinator runs and does not answer
       78   a setting, file or directory can't be used, or the coordinator has other keys
     """
@@ -63,6 +69,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
             pid = supervisor.shut_down_and_wait(DOWN_TIMEOUT)
             result = f"stopped: supervisord, pid {pid}, and its programs"
         except NotRunningError:
+            refuse_other_supervisor(run)
             result = ""
         # Ranks without an agent: their daemons were killed, or have lost all their files.
         jobs: set[str] = set()

@@ -13,10 +13,12 @@ from pathlib import Path
 import psutil
 
 import seamarkd
+from seamark.protocol.default_addresses import own_addresses
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.exit_codes import CONFIGURATION, FAILED
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
 
 POLL = 0.05
@@ -28,6 +30,12 @@ It stops the agents, the coordinator and the lighthouse in sequence, in up to 80
 LOCK_TIMEOUT = 30.0
 """Seconds that a command waits for another one that starts or stops daemons."""
 LOG_LINES = 10
+ORPHANS_END = 5.0
+"""Seconds in which the daemons end after their supervisord was killed."""
+OTHER_SUPERVISOR = (
+    "the daemons of this host run, but seamark up has not started them: use the supervisorctl of their supervisord, or "
+    "whatever else has started them"
+)
 
 
 def settings_of_running(config: Path | None) -> Settings:
@@ -46,6 +54,16 @@ def running_settings(supervisor: Supervisor) -> Settings:
         return load(None, {**environ, "SUPERVISOR_ENABLED": "1"}, {"security.insecure": True})
     except (psutil.NoSuchProcess, SettingsError) as error:
         raise NotRunningError(str(error)) from None
+
+
+def refuse_other_supervisor(run: Path) -> None:
+    """Raises a CommandError if daemons listen in the run directory. Call it if their supervisord was not found."""
+    sockets = [*own_addresses(run).values(), *(f"ipc://{path}" for path in run.glob("agent-*/agent"))]
+    deadline = time.monotonic() + ORPHANS_END
+    while any(map(accepts_connections, sockets)):
+        if time.monotonic() > deadline:
+            raise CommandError(OTHER_SUPERVISOR)
+        time.sleep(POLL)
 
 
 def conf_directory() -> Path:

@@ -10,7 +10,14 @@ from pathlib import Path
 import click
 
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import POLL, failure_of, locked_run_directory, running_settings, settings_of_running
+from seamarkd.cli.suite.programs import (
+    POLL,
+    failure_of,
+    locked_run_directory,
+    refuse_other_supervisor,
+    running_settings,
+    settings_of_running,
+)
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor, supervisor_of
 from seamarkd.config.addresses import addresses_of
 from seamarkd.config.loading import configured_keys, load
@@ -35,7 +42,7 @@ def restart(role: str, config: Path | None) -> int:
       seamark restart coordinator
     """
     settings = settings_of_running(config)
-    with locked_run_directory(settings), supervisor_of(settings) as supervisor:
+    with locked_run_directory(settings) as run, supervisor_of(settings) as supervisor:
         try:
             programs = [program for program in supervisor.programs() if program.group == role]
             if not programs and settings.guest:
@@ -51,6 +58,7 @@ def restart(role: str, config: Path | None) -> int:
                 new = _wait_for_successor(supervisor, program, addresses_of(settings)[role])
                 click.echo(f"{program.name:<12} pid {program.pid} -> {new.pid}")
         except NotRunningError:
+            refuse_other_supervisor(run)
             raise CommandError("no daemon is running: seamark up starts the daemons") from None
     with suppress(SettingsError):  # the cluster was started with --insecure
         if kept := kept_settings(load(config, os.environ, {}), configured_keys(config, os.environ, {})):
