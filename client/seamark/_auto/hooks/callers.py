@@ -52,7 +52,9 @@ def note_unwatched(run: ScriptRun, given: Any, sighting: Sighting = "opened") ->
     if write_log.area is None or not isinstance(given, str | bytes | os.PathLike):
         return
     caller = _unwatched_caller(sys._getframe(2))
-    if (not caller or caller.startswith(TRACKERS)) and (path := _path_of(run, given, follows=True, writes=False)):
+    if caller and not caller.startswith(TRACKERS):
+        return
+    if path := _path_of(run, given, follows=sighting != "linked", writes=False):
         write_log.add(sighting, path)
 
 

@@ -343,6 +343,8 @@ def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any,
     path = path_of_script(run, dst, follows=False, writes=True) if named.get("dir_fd") is None else ""
     if not path:
         original(src, dst, *more, **named)
+        if named.get("dir_fd") is None:
+            note_unwatched(run, dst, "linked")
         return
     outputs.prepare_write(path)
     action = decide(outputs, Operation.MAKE_LINK, path)
@@ -382,7 +384,7 @@ def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any
     if named or not source or not target:
         original(src, dst, **named)
         if not named:
-            note_unwatched(run, dst)
+            note_unwatched(run, dst, "linked" if os.path.islink(dst) else "opened")
         return
     if outputs.is_link(source):
         src = source = spelling.spelled(source)
