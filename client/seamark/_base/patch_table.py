@@ -106,6 +106,8 @@ PERMANENT = (
           "Separate compute time from waiting, to find slow ranks."),
     Patch("wandb.init mlflow.MlflowClient.{create_run,log_param,log_batch}", "_auto/hooks/loggers.py", When.AUTO,
           "Continue the original run in the experiment tracker."),
+    Patch("wandb.sdk.wandb_run.Run._log", "_auto/hooks/loggers.py", When.AUTO,
+          "Give a point without a step the one that it has in an undisturbed run."),
     Patch("mlflow.utils.async_logging.async_logging_queue.AsyncLoggingQueue.log_batch_async", "_auto/hooks/loggers.py",
           When.AUTO, "Let a snapshot wait for the points that MLflow logs asynchronously."),
     Patch("tensorboard.summary.writer.event_file_writer.EventFileWriter.{__init__,add_event,close}",

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from public.wandb_curves import wandb_points as points_by_step
 from support.spot_machines import saved_steps
 from support.trials import ABORTED, KILLED, SCRIPT, read
 from support.unchanged_scripts import train_with_faults
@@ -28,6 +29,18 @@ def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, scri
     ids = wandb_ids(tmp_path)
     assert (len(ids), len(set(ids))) == (3, runs)
     assert ("W&B begins another run" in read(tmp_path)) == (runs > 1)
+
+
+def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_path, script):
+    pytest.importorskip("wandb")
+    set_up = "import wandb\nwandb.init()\nwandb.log({'before': 1})"
+    # W&B needs a moment to write the point, and the kill follows at once.
+    step = "wandb.log({'epoch': epoch}, commit=False); wandb.log({'count': 4 * epoch + step}); time.sleep(0.3)"
+    restart_and_resume(trial, tmp_path, script, set_up, step, end="wandb.log({'after': 1})")
+    expected = {"W&B: runs": 1, "W&B: before at step 0": "1", "W&B: after at step 13": "1"}
+    expected |= {f"W&B: count at step {count + 1}": str(count) for count in range(12)}
+    expected |= {f"W&B: epoch at step {count + 1}": str(count // 4) for count in range(12)}
+    assert points_by_step(tmp_path) == expected
 
 
 def wandb_ids(home):

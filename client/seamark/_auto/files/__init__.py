@@ -11,6 +11,7 @@ hiding        the outputs that repeated code must not see
 rerun         names the files that code with later weights writes
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 logs          truncates logs to the restored step
+logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
 edits         finds the script's checkpoints that the user has named or deleted

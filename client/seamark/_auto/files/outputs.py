@@ -19,6 +19,7 @@ from seamark._auto.files import spelling
 from seamark._auto.files.aside import Aside, discard
 from seamark._auto.files.hiding import HiddenOutputs
 from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
+from seamark._auto.files.logger_steps import LoggerSteps
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.rerun import Rerun
@@ -94,6 +95,7 @@ class Outputs:
             record, journal, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
         self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
+        self.logger_steps = LoggerSteps()
         self.seals = Seals(record)
         self.first_reads = FirstReads(record)
         self.rerun = Rerun(0.0)
@@ -165,6 +167,8 @@ class Outputs:
             saved["later_files"] = sorted(map(self._record.portable, later))
         if latest := self.series.latest():
             saved["latest_files"] = latest
+        if self.logger_steps.following:
+            saved["logger_steps"] = dict(self.logger_steps.following)
         return saved
 
     def undo(self) -> None:
@@ -201,6 +205,7 @@ class Outputs:
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
         self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
+        self.logger_steps.restore({} if is_of_parent else saved.get("logger_steps", {}))
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
         self._hide_later_files(saved, snapshot_at or math.inf, is_custom_loop="levels" in saved)
 
@@ -245,6 +250,7 @@ class Outputs:
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
         self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
+        self.logger_steps.start_over()
         for log_point in points if is_from_start else ():
             # The script may have closed that writer.
             with contextlib.suppress(OSError):

@@ -46,6 +46,7 @@ def install() -> None:
     """Patches Weights & Biases, MLflow, TensorBoard and Optuna when the script imports them."""
     patches: dict[str, Callable[[Any], object]] = {
         "wandb": _patch_wandb,
+        "wandb.sdk.wandb_run": _patch_wandb_steps,
         "mlflow.tracking.client": _patch_mlflow,
         "mlflow.utils.async_logging.async_logging_queue": _patch_mlflow_queue,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
@@ -117,6 +118,50 @@ def _patch_wandb(wandb: Any) -> None:
         return run
 
     patch(wandb, "init", init)
+
+
+def _patch_wandb_steps(module: Any) -> None:
+    """Patches W&B so that a point without a ``step`` gets the one that it has in an undisturbed run."""
+    original = module.Run._log
+
+    def log(run: Any, data: Any, step: int | None = None, commit: bool | None = None) -> None:
+        script = current_run()
+        if script is None or not script.is_in_script or not _counts_steps(script, run):
+            original(run, data, step, commit)
+            return
+        steps = script.outputs.logger_steps
+        commits = step is None if commit is None else bool(commit)
+        counted = steps.count(run.id, step, commits=commits)
+        if step is not None or not steps.is_continued[run.id]:
+            original(run, data, step, commit)
+        elif script.position.phase is RunPhase.REPEATED_SETUP:
+            script.outputs.skipped_points.append(functools.partial(log, run, dict(data), step, commit))
+        elif script.position.phase not in REPLAY:
+            original(run, data, counted if steps.are_restored else None, commits)
+
+    patch(module.Run, "_log", log)
+
+
+def _counts_steps(script: ScriptRun, run: Any) -> bool:
+    """Whether Seamark can count the steps of a W&B run. The first call finds the step with which they begin."""
+    if sys.modules["wandb"].patched["tensorboard"]:
+        # W&B then ignores a given step.
+        return False
+    steps = script.outputs.logger_steps
+    name = f"first step of W&B's run {run.id}"
+    is_continued = steps.is_continued.setdefault(run.id, script.has_state and name in script.notes)
+    if run.id in steps.following:
+        return True
+    if run.settings.mode in ("shared", "disabled"):
+        return False
+    if not (is_continued and (steps.are_restored or script.position.phase in REPLAY)):
+        try:
+            script.note(name, run.step)
+        except Exception:
+            # The question is Seamark's, so a failure to answer it must not end the script.
+            return False
+    steps.following[run.id] = script.notes[name]
+    return True
 
 
 def _flush_often(wandb: Any) -> None:
