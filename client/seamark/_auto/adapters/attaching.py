@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from seamark._auto.adapters.found_trainings import leave_alone
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.shortening import shortened
+from seamark._worker.errors.error_report import is_communication_error
 from seamark._worker.errors.hook_errors import LONGEST_ERROR
 from seamark._worker.errors.hook_errors import Unsupported as Unsupported
 from seamark._worker.errors.suspects import SUSPECTS
@@ -50,6 +51,9 @@ def attaching(hooks: contextlib.ExitStack | None = None, *, is_trainer: bool = T
     try:
         yield
     except Exception as error:
+        if is_communication_error(error):
+            # Another rank has failed. That says nothing about the training, which the next attempt can protect.
+            raise
         if hooks is not None:
             hooks.close()
         leave_alone(reason_of(error), is_trainer=is_trainer)
