@@ -10,6 +10,7 @@ The journal records only writes, so it does not grow when setup code scans many 
 from __future__ import annotations
 
 import contextlib
+import io
 import itertools
 import math
 import os
@@ -161,8 +162,13 @@ class Journal:
         if event.kind != "directory":
             return event.kind == "link" or self.is_log(path) or (event.kind == "text" and _size(path) <= LARGEST_NOTE)
         inside = _first_entries(path, MOST_NOTES + 1)
-        begun = (each for each in inside if each.endswith(STREAMS) and _size(each) <= LARGEST_HEADER)
-        return len(inside) <= MOST_NOTES and all(map(self.is_note, set(inside).difference(begun)))
+        return len(inside) <= MOST_NOTES and all(self.is_note(each) or self._is_unfilled(each) for each in inside)
+
+    def _is_unfilled(self, path: str) -> bool:
+        """Whether setup code has only begun a file for training to fill: a stream, or an array that is still zero."""
+        if path.endswith(STREAMS):
+            return _size(path) <= LARGEST_HEADER
+        return not self.has_updated and _begins_with_zeros(path)
 
     def first_name(self, new: Wrote, taken: Collection[str]) -> str:
         """Returns the path from the first attempt that corresponds to a newly named path, or an empty string.
@@ -217,6 +223,14 @@ def _size(path: str) -> int:
     with contextlib.suppress(OSError):
         return os.path.getsize(path)
     return 0
+
+
+def _begins_with_zeros(path: str) -> bool:
+    # Reading a pipe would block.
+    if os.path.isfile(path):
+        with contextlib.suppress(OSError), io.FileIO(path) as file:
+            return set(file.read(LARGEST_NOTE)) == {0}
+    return False
 
 
 def _first_entries(directory: str, count: int) -> list[str]:

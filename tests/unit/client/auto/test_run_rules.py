@@ -111,6 +111,15 @@ def test_neither_a_day_nor_one_of_several_numbers_becomes_a_link():
     assert [journal.first_name(each, ()) for each in new] == ["", run.path, ""]
 
 
+@pytest.mark.parametrize(
+    ("content", "is_hidden"), [(bytes(4096), True), (bytes(4096) + b"tokens", False)], ids=["zeros", "data"]
+)
+def test_the_folder_of_a_failed_setup_is_hidden_if_its_array_is_still_empty(tmp_path, content, is_hidden):
+    (tmp_path / "array.dat").write_bytes(content)
+    journal = Journal([Wrote(str(tmp_path), "directory", 0, True)])
+    assert (str(tmp_path) in journal.outputs(0)) == is_hidden
+
+
 def test_a_tail_has_no_bytes_of_another_writer():
     tail = Tail(0, 0, 0, 5, 5, 5).after_write(5, 10, 0).after_write(15, 10, 0)
     assert (tail.covers(15, 25), tail.covers(15, 30), tail.covers(0, 25)) == (True, False, False)
