@@ -317,6 +317,8 @@ class RecordedTraining(TrainerRecord):
             if Failures(*saved.get("failures", ())).is_stopped and not self._is_of_parent:
                 script.outputs.note_stop(saved.get("taken_at", math.inf))
             script.resume(saved, number, step, is_of_parent=self._is_of_parent)
+            if not self._is_of_parent:
+                loggers.name_new_runs()
         if self._leads_host:
             self.note(RESUMED, step)
         if saved is None and number == own_rank() == 0:

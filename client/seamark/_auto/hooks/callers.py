@@ -17,8 +17,8 @@ from seamark._auto.run.script_run import ScriptRun
 from seamark._base.user_code import has_hooks
 from seamark._worker.host import launched
 
-TRACKERS = ("wandb", "mlflow")
-"""Modules that continue their own files at a resume. These still belong to the run."""
+TRACKERS = ("wandb", "mlflow", "swanlab")
+"""Modules that continue their own files at a resume, or begin others. These still belong to the run."""
 WITH_CACHES = (
     "tempfile", "filelock", "huggingface_hub", "datasets", "triton", "numba", "torch._inductor", "torch._dynamo",
     "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic", "matplotlib.font_manager", "importlib",

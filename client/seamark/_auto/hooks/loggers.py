@@ -10,6 +10,7 @@ import functools
 import glob
 import os
 import sys
+import traceback
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable
@@ -25,11 +26,14 @@ from seamark._base.environment import RESUME_STEP
 from seamark._base.job_settings import LOGGER_TIMEOUT
 from seamark._base.patching import after_call, patch
 from seamark._base.shown_paths import shown_path
+from seamark._base.user_code import has_hooks
 from seamark._objects.locations import any_store
 from seamark._objects.saves import ROLLBACK
 from seamark._state.logger_flush import WITHOUT_OBJECT
 from seamark._worker.connection.notices import tell_user
 
+NOT_CONTINUED = ("aim", "clearml", "comet_ml", "neptune", "neptune_scale", "swanlab", "trackio")
+"""The loggers that open a run at each start, and that this module does not patch."""
 LATER_RUN = "after a rollback"
 """Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
 EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
@@ -60,6 +64,21 @@ def install() -> None:
 def parameters_of_trial() -> dict[str, Any]:
     """Returns the parameters that Optuna has suggested in the current trial, or an empty dict."""
     return dict(trial.params) if _trials and (trial := _trials[0]()) else {}
+
+
+def name_new_runs() -> None:
+    """Warns about each logger that the script has started, and whose run Seamark does not continue.
+
+    A script may import a logger without using it, but only one that is in use has a thread.
+    """
+    frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
+    of_libraries = (frame for frame in frames if not has_hooks(frame.f_code.co_filename))
+    packages = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in of_libraries}
+    for package in sorted(packages.intersection(NOT_CONTINUED)):
+        tell_user(
+            f"Seamark does not continue the runs of {package}. Unless the script gives it the same id each time, "
+            "each restart begins another run, with a part of the curves. The points of repeated steps are logged twice"
+        )
 
 
 def _note_trial(trial: Any) -> None:
