@@ -72,6 +72,8 @@ def collectives(device: str) -> list[list[float]]:
 ones = torch.ones(4, device="cuda")
 assert (ones + 1).tolist() == [2] * 4
 assert ones.device.index == rank
+with torch.inference_mode():
+    assert (ones + 1).mul_(2).tolist() == [4] * 4
 assert raises("same device", lambda: ones + torch.ones(4))
 assert raises("out of memory", lambda: torch.empty(1 << 40, device="cuda"))
 passed("copies, operators, device checks, the allocator's limit")
