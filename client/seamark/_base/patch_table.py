@@ -223,6 +223,8 @@ REGISTERED = (
           "Report if no loop was found. Other handlers wait for background work and remove a finished run's state."),
     Patch("os.register_at_fork", "_worker/activity/progress.py", When.SNAPSHOTS,
           "Keep forked children, such as loader workers, from acting as the rank."),
+    Patch("gc.freeze", "_torch/gpu.py", When.LOADER,
+          "Keep a forked child from freeing its parent's CUDA events, which would abort it."),
     Patch("signal.SIGTERM", "_worker/stops/preemption.py", When.SNAPSHOTS, "Save before exiting on preemption."),
     Patch("faulthandler.{enable,register}", "_worker/hangs/stacks.py", When.SNAPSHOTS,
           "Dump Python stacks after a crash, and on `SIGRTMIN+8` after a hang."),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
+import os
 import queue
 import sys
 import threading
@@ -136,3 +138,15 @@ def allow_calls_during_capture() -> None:
     if is_used():
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
+
+
+def _keep_inherited_objects() -> None:
+    """Keeps a forked child, such as a loader's worker, from collecting the garbage of a parent that uses CUDA.
+
+    That garbage may hold an event of Seamark's. The child can't use CUDA, so freeing the event would abort it.
+    """
+    if is_used():
+        gc.freeze()
+
+
+os.register_at_fork(after_in_child=_keep_inherited_objects)
