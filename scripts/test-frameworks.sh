@@ -63,7 +63,8 @@ for name; do
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
     loggers)
-        install wandb mlflow-skinny sqlalchemy alembic optuna
+        install wandb mlflow-skinny sqlalchemy alembic optuna pandas
+        python -m pytest tests/unit/client/variables/test_tables.py
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,patches}.py
         ;;
     public | public:*)
@@ -75,6 +76,8 @@ for name; do
             install "${row[@]:1}"
             # The older transformers that some of them need can't be imported beside it.
             [[ ${row[0]} != @(llamafactory|swift) ]] || python -m pip uninstall --quiet --yes kernels
+            # LeRobot imports transformers if it is there, but needs an older huggingface_hub.
+            [[ ${row[0]} != lerobot ]] || python -m pip uninstall --quiet --yes transformers kernels
             PYTHONPATH=tests python -m public "${row[0]}"
         done <<<"$rows"
         ;;

@@ -70,7 +70,7 @@ class VariableComparison:
             return True
         if words in ({"tensor"}, {"array"}, {"order"}):
             return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
-        if words in ({"no_grad"}, {"subclass"}):
+        if words in ({"no_grad"}, {"subclass"}, {"table"}):
             return self._same_value(saved[1], now[1])
         if words != {"object"}:
             return is_restored(saved, now)

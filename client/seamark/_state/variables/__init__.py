@@ -11,5 +11,6 @@ objects, and ``watches`` detects changes in large objects. ``writer`` serializes
 can't be restored whole. ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes,
 ``constants`` finds those that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds
 functions that the loop has only set again, ``input_files`` saves the positions in files and memmaps, ``too_large``
-remembers values that exceed their budget, and ``variables`` combines these modules.
+remembers values that exceed their budget, ``tables`` converts DataFrames, and ``variables`` combines these
+modules.
 """

@@ -31,7 +31,7 @@ from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
-from seamark._state.variables import first_use, functions, input_files, kinds
+from seamark._state.variables import first_use, functions, input_files, kinds, tables
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path, shown
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.nodes import has_weights, reachable
@@ -267,6 +267,9 @@ class VariableReader:
         if node[0] == "file":
             self.files.append((path, thing, int(node[-1])))
             return
+        if node[0] == "table":
+            self._fill_old_table(path, thing, self._table(node))
+            return
         if watch := self._baseline.watches.all.get(id(thing)):
             watch.has_changed = True
         if node[0] == "order":
@@ -276,6 +279,13 @@ class VariableReader:
             thing[:] = map(watch.first.__getitem__, order)
         elif self._data(node, thing, in_place=True) is not thing:
             raise _Missing
+
+    def _fill_old_table(self, path: Path, table: Any, saved: Any) -> None:
+        if type(table) is not type(saved):
+            raise _Missing
+        tables.fill_table(table, saved)
+        if holder := self._holder(path, kinds.ATTRIBUTES):
+            holder.always.add(tables.STORAGE)
 
     # --- values --------------------------------------------------------------------------------------------
 
@@ -293,7 +303,7 @@ class VariableReader:
             return self._made[number]
         node = self._saved["nodes"][number]
         if node[0] == "left":
-            return _kept(present, is_loss=False)
+            return _kept(present, is_loss=node[1] is not None)
         if node[0] == "iterator":
             if self._iterators.get(number, MISSING) is MISSING:
                 self._iterators[number] = present
@@ -303,6 +313,8 @@ class VariableReader:
         self._filled.add(id(present))
         if node[0] in ("file", "memmap"):
             made = self._input(node, present)
+        elif node[0] == "table":
+            made = self._table(node)
         elif node[0] == "no_grad":
             made = torch.no_grad()(self._value(node[1], functions.inside_no_grad(present) or MISSING))
         elif node[0] == "subclass":
@@ -312,6 +324,11 @@ class VariableReader:
             made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
         self._made[number] = made
         return made
+
+    def _table(self, node: tuple[Any, ...]) -> Any:
+        if (table := tables.made_table(self._value(node[1], MISSING))) is None:
+            raise _Missing
+        return table
 
     def _input(self, node: tuple[Any, ...], present: Any) -> Any:
         try:

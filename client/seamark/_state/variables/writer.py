@@ -10,8 +10,8 @@ left     size                          stays as the new process has it. With Non
 =======  ============================  ======================================================================
 
 A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "file", "memmap",
-"no_grad", "subclass" or "object"; the methods of `VariableWriter` and ``input_files`` show the rest. The result has
-these keys:
+"no_grad", "subclass", "table" or "object"; the methods of `VariableWriter` and ``input_files`` show the rest. The
+result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -45,7 +45,7 @@ from torch.utils.hooks import RemovableHandle
 
 from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
-from seamark._state.variables import functions, input_files, kinds
+from seamark._state.variables import functions, input_files, kinds, tables
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Path
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
@@ -149,7 +149,9 @@ class VariableWriter:
             return
         now = kinds.contents(thing, part)
         keys, removed = holder.changed_keys(now), holder.removed_keys(now)
-        if part == SEQUENCE or not set(map(type, (*keys, *removed))) <= {str, int}:
+        if tables.STORAGE in keys and tables.is_table(thing):
+            self._data.append((node.path, self._within(room, node.path, self._node_of_table, thing)))
+        elif part == SEQUENCE or not set(map(type, (*keys, *removed))) <= {str, int}:
             if keys or removed:
                 self._add_whole(node.path, thing, part, room)
         elif (keys := self._wanted((*node.path, part), keys)) or removed:
@@ -293,6 +295,8 @@ class VariableWriter:
         elif is_subclass:
             plain = self.value(torch.Tensor.as_subclass(thing, torch.Tensor).detach())
             self._nodes[number] = "subclass", plain, class_name(thing), self.value(dict(vars(thing)))
+        elif tables.is_table(thing):
+            self._nodes[number] = self._node_of_table(thing)
         elif inner:
             self._nodes[number] = "no_grad", self.value(inner)
         else:
@@ -332,6 +336,13 @@ class VariableWriter:
         elif type(thing) is types.FunctionType:
             detail = functions.name_of(thing)
         return "object", class_name(thing), parts, detail
+
+    def _node_of_table(self, table: Any) -> tuple[Any, ...]:
+        if len(table) / 10 > self._values:
+            raise _TooLarge
+        if (plain := tables.plain_table(table)) is None:
+            return self._left(table, f"has a {type(table).__name__} with a data type that NumPy lacks")
+        return "table", self.value(plain)
 
     def _node_of_data(self, thing: Any) -> tuple[Any, ...]:
         if isinstance(thing, torch.Tensor):

@@ -1,7 +1,7 @@
 """Keeps a growing file that the script rewrites as a whole, if it lacks its earlier content after a resume.
 
-A script may write such a file from an object that no snapshot covers, such as a DataFrame or the index of a shelf. The
-resumed script would then replace all earlier rows with a few new ones.
+A script may write such a file from an object that no snapshot covers, such as the index of a shelf. The resumed script
+would then replace all earlier rows with a few new ones.
 """
 
 from __future__ import annotations
