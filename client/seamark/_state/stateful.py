@@ -47,11 +47,13 @@ def as_metric(module: Any) -> Value | None:
 
     Returns None for other modules.
     """
-    if not issubclass(type(module), getattr(sys.modules.get("torchmetrics"), "Metric", ())):
+    base: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
+    if not issubclass(type(module), base):
         return None
 
     def load(state: dict[str, Any]) -> None:
-        module.reset()
+        # The method of a wrapper or of a sum of metrics would also reset the inner ones, which may be loaded already.
+        base.reset(module)
         for name, value in state.items():
             setattr(module, name, value)
 

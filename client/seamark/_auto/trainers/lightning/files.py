@@ -24,12 +24,14 @@ from seamark._auto.record.names import checksum
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.adapter import TrainerAdapter
 from seamark._auto.trainers.lightning.loop import (
+    custom_loggers,
     has_writer,
     open_without_deleting,
     package_of,
     set_version,
     trained_batches,
 )
+from seamark._base.logger_packages import is_logger_class
 from seamark._base.patching import replaced, wrapped
 from seamark._base.shown_paths import shown_path
 from seamark._torch.group import of_rank, own_rank
@@ -97,7 +99,7 @@ class Files:
                 elif is_on() and type(logger).__name__ in CONTINUED:
                     continue
                 elif has_state and logger not in self._numbered_loggers():
-                    tell_user(f"training resumes, but {type(logger).__name__} may begin a new run: give it an id")
+                    tell_user(_about_new_run(logger, is_restored=logger in custom_loggers(trainer)))
             for callback in trainer.checkpoint_callbacks:
                 if hasattr(callback, "file_exists"):
                     stack.enter_context(wrapped(callback, file_exists=self._exists))
@@ -200,6 +202,13 @@ class _Table:
             return []
         with self._path.open(newline="") as file:
             return list(csv.reader(file))
+
+
+def _about_new_run(logger: Any, *, is_restored: bool) -> str:
+    name = type(logger).__name__
+    if is_restored and not is_logger_class(type(logger)):
+        return f"training resumes with what {name} had in memory. If it also logs to a service, give its run an id"
+    return f"training resumes, but {name} may begin a new run: give it an id"
 
 
 def _checksum_of(row: Iterable[Any]) -> int:

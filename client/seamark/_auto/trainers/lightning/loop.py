@@ -253,11 +253,14 @@ def leave_finished_epoch(trainer: Any) -> None:
 
 
 def holders_of(trainer: Any) -> dict[str, Holder]:
-    """The trainer's settings that callbacks may change."""
+    """The trainer's settings that callbacks may change, and its custom loggers."""
     fit_loop, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
     # If Lightning is in a checkout, its own objects would be taken for those of the script.
     own = [name for name, value in vars(trainer).items() if type(value).__module__.startswith(PACKAGES)]
-    return {
+    loggers = custom_loggers(trainer)
+    # The objects in a list are saved like variables, with those that they create at their first use.
+    of_loggers = {"logging": Holder(SimpleNamespace(loggers=loggers))} if loggers else {}
+    return of_loggers | {
         "trainer": Holder(trainer, never=(*OF_PROCESS, *own, "_loggers", "profiler", "datamodule")),
         "trainer.fit_loop": Holder(fit_loop, never=vars(fit_loop).keys() - {"min_epochs", "max_epochs"}),
         "trainer.fit_loop.epoch_loop": Holder(loop, never=vars(loop).keys() - {"min_steps", "max_steps"}),
@@ -328,6 +331,16 @@ def states_in(checkpoint: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 # --- loggers -----------------------------------------------------------------------------------------------
+
+
+def custom_loggers(trainer: Any) -> list[Any]:
+    """Returns the loggers that derive from none of Lightning's own, and so may keep their history in memory."""
+    base = package_of(trainer).loggers.Logger
+
+    def is_builtin(kind: type) -> bool:
+        return kind not in base.__mro__ and kind.__module__.startswith(("lightning.", "pytorch_lightning."))
+
+    return [logger for logger in trainer.loggers if not any(map(is_builtin, type(logger).__mro__))]
 
 
 def set_version(logger: Any, version: int) -> None:

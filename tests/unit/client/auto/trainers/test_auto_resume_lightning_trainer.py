@@ -19,7 +19,7 @@ import pytest
 import torch
 from lightning.pytorch import callbacks as builtin
 from lightning.pytorch.cli import SaveConfigCallback
-from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers import CSVLogger, Logger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.trainer.connectors import callback_connector
 from torch import nn
@@ -378,6 +378,50 @@ class WithState(lightning.Callback):
 
 def test_the_callbacks_of_the_script_continue(caplog):
     compare(script_with(Average(), WithState()), *SOME, ("on_train_end", 12))
+    assert not notes(caplog)
+
+
+class History:
+    def __init__(self):
+        self.rows = []
+
+
+class InMemory(Logger):
+    name, version, history = "memory", 0, None
+
+    def log_hyperparams(self, *_):
+        pass
+
+    def log_metrics(self, metrics, step):
+        self.history = self.history or History()
+        self.history.rows.append((step, dict(metrics)))
+
+
+def test_a_logger_that_keeps_its_history_in_memory_has_each_row_once(caplog):
+    def script(*callbacks):
+        lightning.seed_everything(0, verbose=False)
+        trainer = made(*callbacks, logger=InMemory(), enable_checkpointing=False)
+        trainer.fit(Model(), *shuffled())
+        return trainer.logger.history.rows
+
+    compare(script, *SOME, ("on_train_end", 12))
+    assert all("had in memory" in note for note in notes(caplog))
+
+
+class WithSumsOfMetrics(Model):
+    def __init__(self):
+        super().__init__()
+        self.shared = MeanMetric()
+        self.total = sum((MeanMetric() for _ in range(6)), self.shared)
+
+    def training_step(self, batch, batch_idx):
+        self.total.update((loss := super().training_step(batch, batch_idx)).detach())
+        self.log("total", self.total.compute())
+        return loss
+
+
+def test_a_metric_that_is_made_of_others_continues(caplog):
+    compare(script_with(model=WithSumsOfMetrics), *SOME)
     assert not notes(caplog)
 
 
