@@ -315,7 +315,9 @@ class TrainerAdapter:
         Report ``step_begins`` after fetching the first batch of a step. That batch is yielded again after a failure.
         """
         self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
+        batches.restore_data = functools.partial(self.load, is_last=False)
         again = self.lifecycle.pending.go_to_batch(batches, "the trainer") if self.lifecycle.pending else []
+        batches.restore_data = None
         self.passed_batches = batches.taken - len(again)
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)

@@ -63,6 +63,8 @@ class Batches(Generic[Batch]):
 
     names_resizing = True
     """Whether `go_to` tells the user that it has converted the position to another batch size."""
+    restore_data: Callable[[], object] | None = None
+    """Gives the dataset its saved state. `go_to` calls it once, if the batches differ without it."""
     _resized: Position | None = None
     """The result of that conversion, if the latest `go_to` has made one."""
     _is_last_unused = False
@@ -274,6 +276,11 @@ class Batches(Generic[Batch]):
                     why = "its state does not restore its batches" if near else "its batches depend on the earlier ones"
                     tell_user(f"after each restart, {name} takes the time to load its epoch again, because {why}")
                 return True
+        if (restore := self.restore_data) and on_all_ranks(self._can_begin_again()):
+            # A callback may have shuffled or resampled the dataset in an earlier epoch, which is not repeated.
+            self.restore_data = None
+            restore()
+            return self._return_to(wanted, on_all_ranks)
         if has_choice:
             skips = may_skip and not self._keeps_batches
             is_same = reaches(wanted.taken, (near, states.get(near)), skips=skips, is_last=True)

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -321,6 +322,39 @@ def test_a_dataset_with_a_generator_of_its_own_continues(caplog):
             return {"inputs": torch.full((2,), self.generator.random()), "labels": torch.ones(1)}
 
     compare(lambda *callbacks: plain_script(data=Masked())(*callbacks), ("on_step_end", 4), ("on_step_end", 8))
+    assert not notes(caplog)
+
+
+class Regrouped(Dataset):
+    def __init__(self):
+        self.generator, self.rows = np.random.default_rng(0), np.arange(10)
+        self.regroup()
+
+    def regroup(self):
+        self.generator.shuffle(self.rows)
+        self.pairs = [(self.rows[at : at + 2].copy(), at) for at in range(9)] * 2
+
+    def __len__(self):
+        return len(self.pairs)
+
+    def __getitem__(self, index):
+        return {"inputs": torch.tensor(self.pairs[index][0] / 10).float(), "labels": torch.ones(1)}
+
+
+class Regrouping(TrainerCallback):
+    def __init__(self, dataset):
+        self.dataset = dataset
+
+    def on_epoch_end(self, *_, **__):
+        self.dataset.regroup()
+
+
+def test_a_dataset_that_a_callback_shuffles_between_epochs_continues(caplog):
+    def script(*callbacks):
+        trainer = made(Regrouping(data := Regrouped()), *callbacks, data=data)
+        return outcome(trainer, trainer.train())
+
+    compare(script, ("on_step_begin", 9), ("on_step_begin", 16), ("on_step_end", 21))
     assert not notes(caplog)
 
 
