@@ -43,6 +43,15 @@ def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_
     assert points_by_step(tmp_path) == expected
 
 
+@pytest.mark.parametrize("folder", ["f'runs/{time.time_ns()}'", "'runs/named'"], ids=["dated", "named"])
+def test_an_output_folder_that_wandb_creates_is_the_scripts(trial, tmp_path, script, folder):
+    pytest.importorskip("wandb")
+    set_up = f"import wandb\nassert not os.path.isdir(out := {folder})\nwandb.init(project='test', dir=out)"
+    restart_and_resume(trial, tmp_path, script, set_up, "torch.save(total, f'{out}/{epoch}.pt')")
+    (out,) = tmp_path.glob("runs/*")
+    assert sorted(path.name for path in out.iterdir()) == ["0.pt", "1.pt", "2.pt", "wandb"]
+
+
 def wandb_ids(home):
     """The names are offline-run-TIME-ID, with a further number if a run is resumed within the same second."""
     return [path.name.split("-")[3] for path in sorted(home.glob("wandb/offline-run-*"))]

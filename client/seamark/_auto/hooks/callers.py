@@ -7,11 +7,12 @@ import itertools
 import os
 import sys
 import traceback
+from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
 from seamark._auto.files import spelling
-from seamark._auto.files.journal import NO_OUTPUT
+from seamark._auto.files.journal import NO_OUTPUT, ancestors
 from seamark._auto.files.write_log import Sighting
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.user_code import has_hooks
@@ -27,6 +28,21 @@ WITH_CACHES = (
 WRAPPERS = ("save_unless_protected", "load_first_version")
 DEEPEST = 24
 
+_asked_for: set[str] = set()
+"""The folders whose creation the script is leaving to a tracker just now."""
+
+
+@contextlib.contextmanager
+def folder_of_script(folder: str | os.PathLike[str] | None) -> Iterator[None]:
+    """In this block, a tracker's calls for ``folder`` and the folders above it count as the script's."""
+    if folder:
+        path = os.path.abspath(folder)
+        _asked_for.update([path, *ancestors(path)])
+    try:
+        yield
+    finally:
+        _asked_for.clear()
+
 
 def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True, writes: bool = False) -> str:
     """Returns the path by which the run knows a hook's argument, or an empty string if it does not watch this call.
@@ -35,7 +51,8 @@ def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True, writes: 
     """
     if not isinstance(given, str | os.PathLike) or not run.watches_files or not run.is_in_script:
         return ""
-    if _unwatched_caller(sys._getframe(2)):
+    caller = _unwatched_caller(sys._getframe(2))
+    if caller and not (_asked_for and caller.startswith(TRACKERS) and os.path.abspath(given) in _asked_for):
         return ""
     if writes and not run.trainings:
         # A spawned process learns its rank from its process group.

@@ -19,6 +19,7 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
+from seamark._auto.hooks.callers import folder_of_script
 from seamark._auto.phases import IN_LOOP, REPLAY, RunPhase
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.after_import import AfterImport
@@ -127,7 +128,9 @@ def _patch_wandb(wandb: Any) -> None:
             # The configuration may have a new port or the new name of the output directory.
             named = {"allow_val_change": True, **named, "id": first, "resume": "allow"}
         _flush_often(wandb)
-        run = original(*arguments, **named)
+        # W&B may be the first to create the script's output folder.
+        with folder_of_script(given("dir", "root_dir") or os.environ.get("WANDB_DIR")):
+            run = original(*arguments, **named)
         if name and isinstance(run.id, str):
             _link_earlier_files(script, name, run.dir, is_resumed=bool(first))
             if first and (text := _wandb_note(first, run.id, new_at)):

@@ -12,10 +12,13 @@ from collections.abc import Iterator
 from pathlib import PosixPath
 from typing import Any
 
+from seamark._auto.files.spelling import spelled
 from seamark._auto.record import names
 from seamark._auto.run.script_run import ScriptRun
+from seamark._base.shown_paths import shown_path
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import Baseline, Contents
+from seamark._worker.connection.notices import tell_user
 
 LONGEST = 500
 
@@ -32,13 +35,24 @@ def put_back(run: ScriptRun, baseline: Baseline, loop: tuple[str, int]) -> bool:
     for name, holder, key, text in list(_with_time(run, baseline)) if stamps else ():
         # A path that exists, and is no link, is an input or a directory of this job.
         is_taken = os.path.exists(text) and os.path.realpath(text) == os.path.abspath(text)
-        if (first := names.with_stamps(text, stamps.get(name, ()))) != text and not is_taken:
+        first = names.with_stamps(text, stamps.get(name, ()))
+        if first != text and is_taken:
+            _name_split(run, first, text)
+        elif first != text:
             has_changed, values = True, {key: type(holder.first_value(key))(first)}
             if holder.node.parent is None:
                 baseline.scopes.assign(holder.node.path[0], values)
             else:
                 kinds.update(holder.node.get(), holder.part, values)
     return has_changed
+
+
+def _name_split(run: ScriptRun, first: str, new: str) -> None:
+    if run.outputs.journal.is_changed_after(spelled(first), 0):
+        tell_user(
+            f"the run's earlier output is in {shown_path(first)}, and its new output in {shown_path(new)}, because "
+            "the script was not seen to create that path. To keep one name, create it with os.makedirs first"
+        )
 
 
 def _note_of(run: ScriptRun, loop: tuple[str, int]) -> str:

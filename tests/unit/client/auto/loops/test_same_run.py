@@ -39,6 +39,13 @@ def test_a_dated_directory_may_be_made_in_the_loop(trial, tmp_path, script):
     check_same_tree(trial, tmp_path, script)
 
 
+def test_a_dated_directory_that_another_program_makes_is_named_as_split(trial, tmp_path, script):
+    write(script, "os.system(f\"mkdir -p {(out := f'runs/{time.time_ns()}')}\")", end=SAVE)
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
+    first, second = sorted(path.name for path in tmp_path.glob("runs/*"))
+    assert f"earlier output is in runs/{first}, and its new output in runs/{second}" in read(tmp_path)
+
+
 def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
     fetch = "print('downloads', flush=True); os.mkdir('data'); Path('data/a').write_text('1')"
     download = f"if not os.path.exists('data'): {fetch}"
