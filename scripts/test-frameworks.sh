@@ -63,8 +63,9 @@ for name; do
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
     loggers)
-        install wandb mlflow-skinny sqlalchemy alembic optuna pandas
+        install wandb mlflow-skinny sqlalchemy alembic optuna pandas typeguard
         python -m pytest tests/unit/client/variables/test_tables.py
+        python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,patches}.py
         ;;
     public | public:*)

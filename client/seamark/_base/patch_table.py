@@ -145,6 +145,8 @@ TEMPORARY = (
           "Record which modules read which environment variables on import."),
     Patch("builtins.compile", "_auto/loops/importing.py", When.AUTO,
           "Get the syntax tree that another import hook has made of a module, to rewrite its loops too."),
+    Patch("typeguard._decorators.compile?", "_auto/loops/importing.py", When.AUTO,
+          "Rewrite the loops of a function that `@typechecked` compiles again from its source."),
     Patch("runpy._run_module_as_main sys.path_hooks", "_auto/install/launched_programs.py", When.CHILD,
           "Rewrite a child's main script. Both are restored before it runs."),
     Patch("transformers.Trainer.{_run_epoch,_save_checkpoint} transformers.trainer.speed_metrics",

@@ -7,6 +7,7 @@ import builtins
 import contextlib
 import importlib.machinery
 import runpy
+import sys
 import threading
 import warnings
 from types import CodeType
@@ -16,11 +17,14 @@ from seamark._auto.loops import original_code, packages
 from seamark._auto.loops.loop_hooks import sites
 from seamark._auto.loops.rewriting import rewritten
 from seamark._auto.run.script_run import current_run
+from seamark._base.after_import import AfterImport
 from seamark._base.patching import patch, replaced
 from seamark._base.user_code import HOOKED_FILES, is_users_file
 from seamark._worker.errors.hook_errors import contained
 
 _replacing_compile = threading.RLock()
+_modules: dict[str, str] = {}
+"""The module's name for each instrumented file."""
 
 
 def install() -> None:
@@ -50,6 +54,22 @@ def install() -> None:
     patch(loader, "get_code", get_rewritten_code)
     patch(runpy, "_get_code_from_file", get_rewritten_script)
     original_code.install()
+    AfterImport("typeguard._decorators", _patch_typeguard).install()
+
+
+def _patch_typeguard() -> None:
+    """``@typechecked`` compiles a function again from its source, which would drop the hooks of its loops."""
+    vars(sys.modules["typeguard._decorators"])["compile"] = _compile_with_hooks
+
+
+def _compile_with_hooks(tree: Any, path: str, *more: Any, **named: Any) -> Any:
+    if path in _modules and isinstance(tree, ast.Module):
+        with contained():
+            new, found = rewritten(tree, path, _modules[path], is_installed=not is_users_file(path))
+            sites.update({site.name: site for site in found})
+            if new:
+                return new
+    return compile(tree, path, *more, **named)
 
 
 def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -> CodeType:
@@ -74,6 +94,7 @@ def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -
         if new:
             original_code.BY_FILE[path] = code
             HOOKED_FILES.add(path)
+            _modules[path] = module
             return new
     return code
 

@@ -46,6 +46,29 @@ def test_a_dated_directory_that_another_program_makes_is_named_as_split(trial, t
     assert f"earlier output is in runs/{first}, and its new output in runs/{second}" in read(tmp_path)
 
 
+TYPECHECKED = """\
+import torch
+from parts import build, update
+from typeguard import typechecked
+
+@typechecked
+def train(steps: int) -> None:
+    model, optimizer = build()
+    for step in range(steps):
+        print("step", step, flush=True)
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+
+train(12)
+"""
+
+
+def test_the_loop_of_a_typechecked_function_resumes(trial, tmp_path, script):
+    pytest.importorskip("typeguard")
+    script.write_text(TYPECHECKED)
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
+    assert read(tmp_path).splitlines().count("step 0") == 1
+
+
 def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
     fetch = "print('downloads', flush=True); os.mkdir('data'); Path('data/a').write_text('1')"
     download = f"if not os.path.exists('data'): {fetch}"
