@@ -1,6 +1,7 @@
 """Small random data sets and model configurations, so that no training downloads anything."""
 
 import json
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -93,3 +94,53 @@ def chains(data: Path) -> None:
     chance = np.random.default_rng(0)
     rows = [f"{''.join(chance.choice(list('CCNO'), 8))},{chance.normal():.4f}" for _ in range(200)]
     write(data / "chains.csv", "\n".join(["smiles,property", *rows]) + "\n")
+
+
+def retrieval(data: Path) -> None:
+    """A small BERT in the format of transformers, and queries with passages that do and don't answer them."""
+    import torch
+    from transformers import BertConfig, BertModel, BertTokenizer
+
+    vocabulary = {token: at for at, token in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS])}
+    BertTokenizer(vocabulary).save_pretrained(data / "bert")
+    sizes = {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2, "num_attention_heads": 2}
+    torch.manual_seed(0)
+    BertModel(BertConfig(vocab_size=len(vocabulary), **sizes)).save_pretrained(data / "bert")
+    groups = np.reshape(sentences(96 * 7), (96, 7)).tolist()
+    rows = [json.dumps({"query": texts[0], "pos": texts[1:3], "neg": texts[3:]}) for texts in groups]
+    write(data / "queries.jsonl", "\n".join(rows))
+
+
+def episodes(data: Path) -> None:
+    """Random episodes of the PushT task in LeRobot's format."""
+    from lerobot.datasets.lerobot_dataset import LeRobotDataset
+
+    sizes = {"observation.state": 2, "observation.environment_state": 16, "action": 2}
+    features = {name: {"dtype": "float32", "shape": (size,), "names": None} for name, size in sizes.items()}
+    dataset = LeRobotDataset.create("local/pusht", 10, features, root=data / "pusht", use_videos=False)
+    chance = np.random.default_rng(0)
+    for _ in range(6):
+        for _ in range(32):
+            frame = {name: chance.uniform(0, 512, size).astype(np.float32) for name, size in sizes.items()}
+            dataset.add_frame(frame | {"task": "push"})
+        dataset.save_episode()
+    dataset.finalize()
+
+
+def speech(data: Path) -> None:
+    """Noise with transcripts, in the layout of Kaldi, with the lengths that ESPnet's statistics would give."""
+    import soundfile
+
+    chance = np.random.default_rng(0)
+    # At its import, ESPnet's text front end downloads these unless it finds the files.
+    for name in ("taggers/averaged_perceptron_tagger_eng.zip", "corpora/cmudict.zip"):
+        write(data / name, "")
+        zipfile.ZipFile(data / name, "w").close()
+    write(data / "tokens.txt", "\n".join(["<blank>", "<unk>", *WORDS, "<sos/eos>"]) + "\n")
+    for part, texts in {"train": sentences(64), "valid": sentences(68)[64:]}.items():
+        lengths = {f"{part}{number}": int(chance.integers(6000, 9000)) for number in range(len(texts))}
+        write(data / part / "text", "".join(f"{name} {text}\n" for name, text in zip(lengths, texts, strict=True)))
+        write(data / part / "wav.scp", "".join(f"{name} data/{part}/{name}.wav\n" for name in lengths))
+        write(data / part / "shape", "".join(f"{name} {length}\n" for name, length in lengths.items()))
+        for name, length in lengths.items():
+            soundfile.write(data / part / f"{name}.wav", chance.uniform(-0.5, 0.5, length), 16000)

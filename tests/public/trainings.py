@@ -74,6 +74,28 @@ CHEMPROP = (
     "chemprop train --data-path data/chains.csv --output-dir out --accelerator cpu --devices 2 --epochs 3 "
     "--warmup-epochs 1 --batch-size 4 --message-hidden-dim 16 --ffn-hidden-dim 16 --dropout 0.1 --pytorch-seed 0"
 )
+FLAG_EMBEDDING = (
+    "-m FlagEmbedding.finetune.embedder.encoder_only.base --model_name_or_path data/bert --output_dir out "
+    "--train_data data/queries.jsonl --train_group_size 3 --same_dataset_within_batch True --negatives_cross_device "
+    "--temperature 0.02 --learning_rate 1e-4 --num_train_epochs 4 --per_device_train_batch_size 2 "
+    "--dataloader_drop_last True --gradient_checkpointing --logging_steps 1 --save_steps 20 --report_to tensorboard "
+    "--use_cpu true --ddp_backend gloo"
+)
+LEROBOT = (
+    "-m lerobot.scripts.lerobot_train --dataset.repo_id=local/pusht --dataset.root=data/pusht --policy.type=diffusion "
+    "--policy.down_dims=[64,128] --policy.num_inference_steps=2 --policy.device=cpu --policy.push_to_hub=false "
+    "--env.type=pusht --env.obs_type=environment_state_agent_pos --env.episode_length=10 --eval.n_episodes=2 "
+    "--eval.batch_size=2 --steps=80 --batch_size=4 --num_workers=1 --log_freq=3 --save_freq=25 --eval_freq=30 "
+    "--wandb.enable=true --wandb.mode=offline"
+)
+ESPNET = (
+    f"-m espnet2.bin.asr_train --config {PROGRAMS}/espnet.yaml --output_dir exp --resume true --ngpu 0 "
+    "--dist_backend gloo --multiprocessing_distributed false "
+    "--train_data_path_and_name_and_type data/train/wav.scp,speech,sound "
+    "--train_data_path_and_name_and_type data/train/text,text,text "
+    "--valid_data_path_and_name_and_type data/valid/wav.scp,speech,sound "
+    "--valid_data_path_and_name_and_type data/valid/text,text,text"
+)
 IN_SECOND_OF_THREE_EPOCHS = {"kill": 0.45, "sigterm": 0.6}
 
 
@@ -81,7 +103,18 @@ def on_two_ranks(requirements, words, *more, **options) -> Training:
     return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True, crowded=False)
 
 
+def crowded(requirements, words, *more, **options) -> Training:
+    return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True)
+
+
 TRAININGS = {
+    "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes),
+    "espnet": crowded(
+        "espnet==202511 torch==2.12.1 torchaudio==2.11.0 typeguard==4.4.4 matplotlib", ESPNET, inputs.speech, "exp"
+    ),
+    "flagembedding": crowded("FlagEmbedding==1.4.2", FLAG_EMBEDDING, inputs.retrieval, "out"),
+    "darts": crowded("darts[torch]==0.48.1", PROGRAMS / "with_darts.py", curves="darts_logs"),
+    "scvi": crowded("scvi-tools==1.4.2", PROGRAMS / "with_scvi.py"),
     "llamafactory": on_two_ranks("llamafactory==0.9.5", LLAMA_FACTORY, inputs.chat_model, "out"),
     "olmo": on_two_ranks("ai2-olmo-core==3.0.0", PROGRAMS / "with_olmo.py", inputs.tokens),
     "swift": on_two_ranks("ms-swift==4.6.0 torch==2.13.0", SWIFT, inputs.chat_model, "out", named=PLOTS),

@@ -22,10 +22,12 @@ from support.curves import curves_in
 
 STOPPED, LONGEST_RUN = 143, 900
 OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
-OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?")
-"""A date in the name of a file."""
-NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/")
-"""Inputs, and the files of which each start has its own. The points in these are compared."""
+DOWNLOADS = ("YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME", "NLTK_DATA")
+"""The variables that tell packages where their downloads are."""
+OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?|\d\d-\d\d-\d\d")
+"""A date or a time in the name of a file."""
+NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/|_time\.png$")
+"""Inputs, plots of durations, and the files of which each start has its own. The points in the last are compared."""
 NOTES = re.compile(r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*", re.MULTILINE)
 COPIES = 1.2
 ROOM_FOR_ONE = re.compile(r"which need (\d+) MB and may take (\d+) MB: after a failure during a snapshot")
@@ -90,7 +92,10 @@ def results(records: Path, curves: str, of_others: Collection[str] = ()) -> dict
     found = {path.name: path.read_text()[-40:] for path in records.glob("weights-*")}
     for path in sorted((records / "work").rglob("*")):
         name = OF_A_START.sub("DATE", str(path.relative_to(records / "work")))
-        if path.is_file() and not NOT_COMPARED.search(name) and name not in of_others:
+        is_compared = not NOT_COMPARED.search(name) and name not in of_others
+        if path.is_symlink() and is_compared:
+            found[f"{name}: target"] = path.readlink().name
+        elif path.is_file() and is_compared:
             found[name] = found.get(name, 0) + 1
             found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", numbers_in(path)).items()}
         elif curves and path.is_dir() and f"{name}/".startswith(f"{curves}/"):
@@ -149,7 +154,7 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
     plain, disturbed = home / "plain", home / "now"
     colleague = Colleague(disturbed) if training.moves and training.crowded else None
     # This process imports the packages too, when it reads their checkpoints.
-    os.environ.update(OFFLINE | dict.fromkeys(["YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME"], str(home / "data")))
+    os.environ.update(OFFLINE | dict.fromkeys(DOWNLOADS, str(home / "data")))
     os.environ["WANDB_MODE"] = "offline" if colleague else "disabled"
     shutil.rmtree(disturbed, ignore_errors=True)
     if not plain.exists():

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
-DURATIONS = re.compile(r"[_/]runtime|_per_second")
+DURATIONS = re.compile(r"[_/]runtime|_per_second|_time\b")
 """The names of the values that differ between any two runs of a trainer."""
 HYPERPARAMETERS = "_hparams_/session_start_info"
 
