@@ -13,6 +13,7 @@ import torch
 from torch.compiler import is_dynamo_compiling
 
 from seamark._base.patching import replaced
+from seamark._torch.frame_callback import callback_getter
 
 F = TypeVar("F", bound=Callable[..., Any])
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -27,7 +28,7 @@ backward_pass_id = torch._C._current_graph_task_id
 """Returns the number of the backward pass that this thread runs, or -1."""
 autograd_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
 """Returns how many nodes of autograd this thread has made. Each forward pass with gradients adds some."""
-compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: None)
+compiler_callback: Callable[[], Any] = callback_getter()
 """Returns a truthy value inside a ``torch.compile`` function, including the parts that are not traced."""
 
 
