@@ -1,4 +1,4 @@
-"""Components for ``Wrapper(abort=...)``, which is called after a fault, when the process groups are freed."""
+"""Components for ``Wrapper(abort=...)``, which is called after a failure, when the process groups are freed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from seamark.inprocess.state import State
 
 
 class Abort(Component):
-    """The base class of components that are called after a fault, on a thread of their own."""
+    """The base class of components that are called after a failure, on a thread of their own."""
 
 
 class AbortTorchDistributed(Abort):

@@ -1,4 +1,4 @@
-"""Components for ``Wrapper(finalize=...)``, which cleans up after a fault has ended the function.
+"""Components for ``Wrapper(finalize=...)``, which cleans up after a failure has ended the function.
 
 The process groups are already destroyed then. If it raises, this rank leaves the job.
 """
@@ -15,7 +15,7 @@ from seamark.inprocess.state import State
 
 
 class Finalize(Component):
-    """The base class of components that clean up after a fault."""
+    """The base class of components that clean up after a failure."""
 
 
 class ThreadedFinalize(Finalize):

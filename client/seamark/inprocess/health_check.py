@@ -1,6 +1,6 @@
 """Components for ``Wrapper(health_check=...)``, which checks whether this rank can continue.
 
-It is called after a fault, before the rank joins again. If it raises, the rank leaves the job.
+It is called after a failure, before the rank joins again. If it raises, the rank leaves the job.
 """
 
 from __future__ import annotations

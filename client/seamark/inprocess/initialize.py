@@ -1,6 +1,6 @@
 """Components for ``Wrapper(initialize=...)``, which is called before each iteration.
 
-An exception counts as a fault of the function; ``RestartAbort`` ends the job.
+An exception counts as a failure of the function; ``RestartAbort`` ends the job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Closes resources that a wrapped function leaks after a fault, so that they don't accumulate across restarts."""
+"""Closes resources that a wrapped function leaks after a failure, so that they don't accumulate across restarts."""
 
 from __future__ import annotations
 

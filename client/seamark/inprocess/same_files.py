@@ -21,7 +21,7 @@ def compare(store: Any, moment: str) -> None:
     if moment in _compared:
         return
     own = SOURCE_FILES.digests.copy()
-    # A store that does not answer is a fault, which the rank meets at its next use of the store.
+    # A store that does not answer is a failure, which the rank meets at its next use of the store.
     with contextlib.suppress(RuntimeError):
         first = json.loads(store.compare_set(f"seamark_files {moment}", "", json.dumps(own)))
         _compared.add(moment)

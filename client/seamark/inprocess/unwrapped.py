@@ -1,4 +1,4 @@
-"""``seamark.unwrapped``, for a training function whose processes are all restarted after a fault."""
+"""``seamark.unwrapped``, for a training function whose processes are all restarted after a failure."""
 
 from __future__ import annotations
 

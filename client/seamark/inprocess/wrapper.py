@@ -1,4 +1,4 @@
-"""``seamark.Wrapper``, which restarts a training function in the same process after a fault of any rank."""
+"""``seamark.Wrapper``, which restarts a training function in the same process after a failure of any rank."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ class Wrapper:
     ``Compose`` of several.
 
     Args:
-        initialize: called before the function in every iteration. An exception is a fault; ``RestartAbort`` ends the
+        initialize: called before the function in every iteration. An exception is a failure; ``RestartAbort`` ends the
             job.
-        abort: called on a thread after a fault, once the process groups are aborted. Its exceptions are logged.
-        finalize: called after a fault has ended the function. If it raises, this rank leaves the job.
+        abort: called on a thread after a failure, once the process groups are aborted. Its exceptions are logged.
+        finalize: called after a failure has ended the function. If it raises, this rank leaves the job.
         health_check: called after ``finalize``. If it raises, this rank leaves the job.
         rank_assignment: decides which ranks take part, and under which number. By default ``ShiftRanks`` closes gaps.
         completion: called once the function has returned on all ranks.

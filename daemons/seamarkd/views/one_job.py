@@ -46,12 +46,10 @@ def narrowed(job: str, coordinator: CoordinatorStatus | str, lighthouse: Lightho
     return coordinator, lighthouse
 
 
-def without_job(job: str, others: Sequence[str], code: int, *, has_ended: bool) -> Report:
-    """The report for a job that no daemon knows. ``has_ended`` says that a standalone job had this name."""
-    if has_ended:
-        sentence = f"job {job} does not run any more: {seamark_command('why', job)} shows what happened to it"
-    else:
-        sentence = f"there is no job {job}; the jobs are: {listed(others) or 'none'}"
+def without_job(job: str, others: Sequence[str], code: int) -> Report:
+    """The report for a job that no running daemon knows."""
+    known = f"; the jobs are: {listed(others)}" if others else ""
+    sentence = f"no job {job} runs here{known}. If it has ended, {seamark_command('why', job)} shows its result"
     # The terminal prints no problems, only red rows. There is no row for this one, so it is a remark, too.
     return Report(code, [Finding("problem", sentence), Finding("remark", sentence)])
 

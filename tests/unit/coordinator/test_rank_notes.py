@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from seamark.protocol.messages import OTHER_NOTE, Note, Sender
 from seamarkd.cli.run.progress import NOTE_WAIT, Notes
 from seamarkd.common.rank_notes import joined
-from seamarkd.coordinator.model.jobs.notes import join_note
+from seamarkd.coordinator.model.jobs.notes import add_note_of_rank
 from support.statuses import job
 
 
@@ -28,32 +29,51 @@ from support.statuses import job
     ],
 )
 def test_notes_are_joined_only_if_a_name_differs_in_the_senders_rank(known, new, expected):
-    assert joined(known, new, {3}, world_size=4) == expected
+    assert joined(known, new, Sender(3, 1, world_size=4)) == expected
+
+
+class Job:
+    def __init__(self, ranks=2):
+        self.ranks, self.notes, self.coded_notes = ranks, [], []
+
+    def hears(self, text, rank, code=OTHER_NOTE):
+        note = Note(text, code, sender=Sender(rank, rank % 8, self.ranks))
+        return add_note_of_rank(self.notes, self.coded_notes, note)
+
+    def status(self, state="RUNNING"):
+        return replace(job(state=state), notes=self.notes, coded_notes=self.coded_notes)
 
 
 def test_many_ranks_take_the_room_of_one_note():
-    notes = ["attached", "keeps log0.gz open"]
-    assert all(join_note(notes, f"keeps log{rank}.gz open", {rank}, 1000) for rank in range(1, 1000))
-    assert notes == ["attached", "keeps log*.gz open"]
-    assert not join_note(notes, "something else", {1}, 1000)
+    many = Job(1000)
+    changes = [many.hears(f"keeps log{rank}.gz open", rank) for rank in range(1000)]
+    assert (many.notes, many.coded_notes, sum(changes)) == (["keeps log*.gz open"], [], 2)
 
 
-def with_notes(*notes, state="RUNNING", world=2):
-    return replace(job(state=state, world=world), notes=list(notes))
+def test_a_note_with_a_code_keeps_its_text():
+    two = Job()
+    two.hears("loop0 is not protected", 0, "not protected")
+    two.hears("loop1 is not protected", 1)
+    assert two.notes == ["loop0 is not protected", "loop1 is not protected"]
 
 
 def test_the_terminal_waits_for_the_joined_note_and_keeps_the_order():
-    notes = Notes()
-    assert notes.take(with_notes("first", "keeps log1.gz open", "last"), 0.0) == ["first"]
-    assert notes.due_at == NOTE_WAIT
-    assert notes.take(with_notes("first", "keeps log*.gz open", "last"), 0.1) == ["keeps log*.gz open", "last"]
-    assert notes.take(with_notes("first", "keeps log*.gz open", "last"), 9.0) == []
-    assert notes.due_at == float("inf")
+    two, terminal = Job(), Notes()
+    for text in ("first", "keeps log1.gz open", "last"):
+        two.hears(text, 1)
+    assert terminal.take(two.status(), 0.0) == ["first"]
+    assert terminal.due_at == NOTE_WAIT
+    two.hears("keeps log0.gz open", 0)
+    assert terminal.take(two.status(), 0.1) == ["keeps log*.gz open", "last"]
+    assert terminal.take(two.status(), 9.0) == []
+    assert terminal.due_at == float("inf")
 
 
 def test_the_note_of_a_single_rank_comes_after_the_wait_or_at_the_end():
-    notes = Notes()
-    assert notes.take(with_notes("keeps log1.gz open"), 0.0) == []
-    assert notes.take(with_notes("keeps log1.gz open"), NOTE_WAIT) == ["keeps log1.gz open"]
-    assert Notes().take(with_notes("keeps log1.gz open", state="FAILED"), 0.0) == ["keeps log1.gz open"]
-    assert Notes().take(with_notes("keeps log0.gz open", world=1), 0.0) == ["keeps log0.gz open"]
+    two, one, terminal = Job(), Job(1), Notes()
+    two.hears("keeps log1.gz open", 1)
+    assert terminal.take(two.status(), 0.0) == []
+    assert terminal.take(two.status(), NOTE_WAIT) == ["keeps log1.gz open"]
+    assert Notes().take(two.status("FAILED"), 0.0) == ["keeps log1.gz open"]
+    one.hears("keeps log0.gz open", 0)
+    assert Notes().take(one.status(), 0.0) == ["keeps log0.gz open"]

@@ -43,6 +43,6 @@ def test_replica_groups_are_found_without_a_coordinator():
     assert list(assess(*narrowed("j", *answers)).replicas) == ["j"]
 
 
-def test_a_missing_job_gets_the_names_of_the_others_or_the_way_to_its_history():
-    assert without_job("x", ["a", "b"], 64, has_ended=False).remarks == ["there is no job x; the jobs are: a, b"]
-    assert "seamark why 'my run'" in without_job("my run", [], 2, has_ended=True).remarks[0]
+def test_a_missing_job_gets_the_names_of_the_others_and_the_way_to_its_history():
+    assert without_job("x", ["a", "b"], 64).remarks[0].startswith("no job x runs here; the jobs are: a, b. ")
+    assert "seamark why 'my run'" in without_job("my run", [], 2).remarks[0]

@@ -388,8 +388,9 @@ def _name_finished(name: str) -> None:
 
 
 def _name_unused(directories: Iterable[str]) -> None:
-    if found := [*map(shown_path, sorted(directories, key=directory.saved_at, reverse=True))]:
-        options = user_changes.resume_from_options(found[0])
+    if runs := sorted(directories, key=directory.saved_at, reverse=True):
+        found = [*map(shown_path, runs)]
+        options = user_changes.resume_from_options(runs[0])
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
             "arguments or as another task. To resume that run, use its original command. To continue it with this "

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -24,7 +25,7 @@ from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import AnyReport, ResumeVerdict, StepLoss
+    from seamark.protocol.messages import AnyReport, ResumeVerdict, Sender, StepLoss
 
 log = logging.getLogger("seamark")
 
@@ -52,13 +53,24 @@ def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", op
     rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
     # The name of a file may have bytes that no message can carry.
     text, rest = (each.encode(errors="backslashreplace").decode() for each in (text, rest))
-    if not send_report(Note(without_passwords(text + rest), code or OTHER_NOTE, _sendable_options(options))):
+    note = Note(without_passwords(text + rest), code or OTHER_NOTE, _sendable_options(options), _sender())
+    if not send_report(note):
         _warn(text)
         return
     _write_to_rank_log(text)
     for handler in _handlers():
         if getattr(handler, "stream", None) not in (sys.stderr, sys.stdout) and log.isEnabledFor(logging.WARNING):
             handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
+
+
+def _sender() -> Sender | None:
+    """Returns this rank's place according to torchrun's variables, or None if they are not set."""
+    from seamark.protocol.messages.advice import Sender
+
+    numbers = [os.environ.get(name, "") for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")]
+    if not all(number.isdecimal() for number in numbers):
+        return None
+    return Sender(*map(int, numbers))
 
 
 # The layer of object storage is below this one.

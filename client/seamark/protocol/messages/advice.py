@@ -6,7 +6,7 @@ the empty code.
 
 from __future__ import annotations
 
-from seamark.protocol.messages.base import Given, Part, Short, Text
+from seamark.protocol.messages.base import Count, Given, Part, Short, Text
 
 BUCKET_UNREACHABLE = "bucket unreachable"
 """The job has ended because its own bucket did not answer."""
@@ -29,8 +29,18 @@ NOT_THE_HOST = "not the host"
 """The code of a note which says that a fault has followed its rank to another host."""
 STOPPED_RUN = "stopped run"
 """The code of a note which names an unfinished run of the same script with other arguments."""
+OF_ONE_RANK = "of one rank"
+"""The code of a note with its sender's rank in a name, until the same note of another rank is joined with it."""
 OTHER_NOTE = "other"
 """The code of any other note. Only earlier releases leave the code empty."""
+
+
+class Sender(Part, frozen=True):
+    """The place of a rank in its job. The coordinator does not know the ranks that a launcher has started."""
+
+    rank: Count
+    local_rank: Count
+    world_size: Count
 
 
 class Note(Part, frozen=True, tag="note"):
@@ -39,8 +49,10 @@ class Note(Part, frozen=True, tag="note"):
     Attributes:
         code: its kind, if a program treats it in a special way.
         options: the words that the text suggests adding to ``seamark run``, such as ``("--resume-from", "runs/a")``.
+        sender: the rank that has sent it, if it is on its way from one.
     """
 
     text: Text
     code: Short = ""
     options: tuple[Given, ...] = ()
+    sender: Sender | None = None

@@ -13,6 +13,7 @@ from seamark.protocol.messages import (
     DIFFERS,
     IS_RUNNING,
     IS_SAVING,
+    OF_ONE_RANK,
     SILENT_HOST,
     Incident,
     JobStatus,
@@ -20,7 +21,6 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
-from seamarkd.common.rank_notes import may_be_joined
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
 from seamarkd.views.activity import ROUTINE, activity_of, restarts_in_words
 from seamarkd.views.checks import counts_line, notes_of, verdict_line
@@ -99,8 +99,8 @@ class Notes:
     def take(self, status: JobStatus, now: float) -> list[str]:
         """Returns the notes to print now."""
         new = [text for text in notes_of(status) if text not in self.printed]
-        coded = {note.text for note in status.coded_notes}
-        waiting = [text for text in new if text not in coded and may_be_joined(text, status.world_size)]
+        of_one_rank = {note.text for note in status.coded_notes if note.code == OF_ONE_RANK}
+        waiting = [text for text in new if text in of_one_rank]
         if waiting and now < self.due_at and status.state not in ENDED:
             self.due_at = min(self.due_at, now + NOTE_WAIT)
             new = new[: new.index(waiting[0])]

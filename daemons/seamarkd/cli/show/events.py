@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
 from seamark.protocol.cause_codes import without_reporter
 from seamark.protocol.messages import (
@@ -30,8 +31,10 @@ from seamarkd.cli.options import config_option
 from seamarkd.cli.show.history import History, Target, history_of
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable
+from seamarkd.config.directories import standalone_directory
 from seamarkd.config.loading import load
 from seamarkd.errors import StateError
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.event_feed import EventFeed
@@ -50,7 +53,9 @@ NO_TIME = "---------- --:--:--.---"
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per event.")
 @config_option
 def events(job: str | None, follow: bool, since: float | None, as_json: bool, config: Path | None) -> int:
-    """Prints failures, recoveries and quorums of JOB, or of all jobs, with dates in this host's time zone.
+    """Prints failures, recoveries and quorums of the cluster's JOB, or of all its jobs.
+
+    For a standalone job, use seamark why. Dates are in this host's time zone.
 
     The lighthouse keeps the latest events of each job. For older events, only the failures are shown, which the
     coordinator stores. Replica groups form a quorum in every step: only a changed one is printed, except by -f --json.
@@ -63,6 +68,8 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
     """
     settings = load(config, os.environ, {})
     address, key = connectable(settings.coordinator.address), settings.key_for_questions()
+    if job and not accepts_connections(connectable(settings.lighthouse.address)) and (hint := _standalone_hint(job)):
+        raise UnreachableError(f"no cluster answers{hint}")
     with EventFeed(settings, job, follow=follow) as feed, DaemonClient(address, key) as coordinator:
         jobs = _jobs(coordinator, feed, job)
         offset = feed.clock_offset()
@@ -99,8 +106,15 @@ def _jobs(coordinator: DaemonClient, feed: EventFeed, job: str | None) -> dict[s
     if job is None:
         return known
     if job not in known:
-        raise click.UsageError(f"there is no job {job}; the jobs are: {listed(known) or 'none'}")
+        raise click.UsageError(f"there is no job {job}; the jobs are: {listed(known) or 'none'}{_standalone_hint(job)}")
     return {job: known[job]}
+
+
+def _standalone_hint(job: str) -> str:
+    """Returns the end of an error message if a standalone job has this name, and otherwise an empty string."""
+    if not os.path.isdir(os.path.join(standalone_directory(), job)):
+        return ""
+    return f". {job} is a standalone job: {seamark_command('why', job)} shows its failures"
 
 
 def _stored(coordinator: DaemonClient, job: str, incidents: int | None, config: Path | None) -> History:

@@ -71,7 +71,7 @@ def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: P
     \b
     Exit codes:
       0   everything works
-      1   there is a problem: a daemon is silent, a node is silent or lost, a job waits, a rank or replica is missing
+      1   there is a problem: a daemon or a node is silent or lost, or a job lacks nodes, a rank or a replica
       2   neither the coordinator nor the lighthouse answers, or nothing runs here
       64  a cluster or another job runs here, but JOB does not
     """
@@ -138,9 +138,8 @@ def look(settings: Settings, job: str | None) -> tuple[CoordinatorStatus | str, 
     if job in known or (isinstance(answers[0], str) and not _not_started(settings)):
         answers = narrowed(job, *answers)
         return *answers, assess(*answers, exposed(settings))
-    has_ended = "/" not in job and os.path.isdir(standalone_directory() / job)
     has_others = bool(standalone) or isinstance(answers[0], CoordinatorStatus)
-    report = without_job(job, [*known, *standalone], USAGE if has_others else UNREACHABLE, has_ended=has_ended)
+    report = without_job(job, [*known, *standalone], USAGE if has_others else UNREACHABLE)
     return *narrowed(job, *answers), report
 
 

@@ -25,8 +25,8 @@ from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.failures.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.failures.interruptions import is_in_drill
-from seamarkd.coordinator.model.jobs.job import Job, slot_of
-from seamarkd.coordinator.model.jobs.notes import add_coded_note, add_note, is_special, join_note
+from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.jobs.notes import add_note, add_note_of_rank
 from seamarkd.coordinator.model.training.checks import thinned
 from seamarkd.coordinator.model.training.saves import outage_note, take_report, take_training, unsaved
 
@@ -44,7 +44,8 @@ class RankReports:
         report = message.report
         match report:
             case Note():
-                has_changed = _take_note(job, message.member, report if report.code else coded_note(report.text))
+                note = report if report.code else coded_note(report.text)
+                has_changed = add_note_of_rank(job.texts.notes, job.texts.coded_notes, note)
             case SaveReport():
                 has_changed = _take_save(now, job, report)
             case TrainingReport():
@@ -87,16 +88,6 @@ def is_from_latest_process(job: Job, message: RankReport | AbortJob) -> bool:
     """Whether the message comes from the latest process of its member."""
     process = job.processes.get(message.member)
     return process is not None and process.incarnation == message.incarnation
-
-
-def _take_note(job: Job, member: str, note: Note) -> bool:
-    """Adds a rank's note to the job, and returns whether the job has changed."""
-    notes, slot = job.texts.notes, slot_of(job, member)
-    before = notes.copy()
-    # A note with a code is found again by its text, so that text must stay.
-    if slot and not is_special(note) and join_note(notes, note.text, {slot.rank, slot.local_rank}, len(job.slots)):
-        return notes != before
-    return add_coded_note(notes, job.texts.coded_notes, note)
 
 
 def _take_outage(job: Job, member: str, report: OutageReport) -> None:

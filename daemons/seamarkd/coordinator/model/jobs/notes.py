@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import OTHER_NOTE, Note
-from seamarkd.common.rank_notes import joined
+from seamark.protocol.messages import OF_ONE_RANK, OTHER_NOTE, Note
+from seamarkd.common.rank_notes import joined, names_rank
 
 MOST_NOTES = 50
 LONGEST_NOTE = 2_000
@@ -33,14 +31,20 @@ def add_coded_note(notes: list[str], coded_notes: list[Note], note: Note) -> boo
     return is_new
 
 
-def join_note(notes: list[str], text: str, own_numbers: Collection[int], world_size: int) -> bool:
-    """Joins a rank's note with the same note of other ranks, as `joined` does. Returns whether there was one."""
-    text = shortened(text, LONGEST_NOTE)
+def add_note_of_rank(notes: list[str], coded_notes: list[Note], note: Note) -> bool:
+    """Appends a rank's note like `add_coded_note`, or joins it with the same note of other ranks."""
+    sender, text = note.sender, shortened(note.text, LONGEST_NOTE)
+    note = replace(note, sender=None)
+    if sender is None or is_special(note) or text in notes or not names_rank(text, sender):
+        return add_coded_note(notes, coded_notes, note)
+    # A program finds a note with another code by its text, so that text must stay.
+    fixed = {each.text for each in coded_notes if each.code != OF_ONE_RANK}
     for index, known in enumerate(notes):
-        if both := joined(known, text, own_numbers, world_size):
+        if known not in fixed and (both := joined(known, text, sender)):
             notes[index] = both
-            return True
-    return False
+            coded_notes[:] = [each for each in coded_notes if each.text != known]
+            return both != known
+    return add_coded_note(notes, coded_notes, replace(note, code=OF_ONE_RANK))
 
 
 def is_special(note: Note) -> bool:
