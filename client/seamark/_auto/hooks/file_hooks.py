@@ -348,6 +348,9 @@ def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any,
         return
     outputs.prepare_write(path)
     action = decide(outputs, Operation.MAKE_LINK, path)
+    if action is Action.PASS and decide(outputs, Operation.LOOK, path) is Action.HIDE and os.path.islink(path):
+        # A later step has made this link, and the script could not see it to remove it.
+        os.unlink(path)
     outputs.hidden.make_again(path)
     if action is Action.PASS:
         original(src, dst, *more, **named)
