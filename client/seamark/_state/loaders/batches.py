@@ -28,6 +28,7 @@ from seamark._state.loaders.passes import Passes, with_fresh_streams
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import after_same_samples
+from seamark._state.loaders.side_effects import SideEffects
 from seamark._state.loaders.traced_batches import note_batch
 from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, may_count, unwrapped
 from seamark._state.random_numbers import (
@@ -103,6 +104,8 @@ class Batches(Generic[Batch]):
         self._wraps_builtin = False
         """Whether the iterator only passes on the items of one that can't draw random numbers, as of a range."""
         self._needs_later_state = False
+        self._side_effects: SideEffects | None = None
+        self._undoes_side_effects = False
         self._keeps_batches = False
         """Whether the iterable caches and repeats earlier batches, which must then be reloaded identically."""
         self._has_other_kept_batches = False
@@ -304,6 +307,9 @@ class Batches(Generic[Batch]):
             if self._later_state and not self._needs_later_state and self._can_begin_again():
                 self._needs_later_state = True
                 return self._reaches(wanted, until, start or (0, None), skips=skips, is_last=is_last)
+            if self._side_effects and not self._undoes_side_effects and self._can_begin_again():
+                self._undoes_side_effects = True
+                return self._reaches(wanted, until, start or (0, None), skips=skips, is_last=is_last)
             # Some loaders can't load each of their own states, and some wrappers can't use a batch twice.
             has_choice = (_has_state(self._loader) and wanted.taken > 0) or self._passes.has_skipped
             if is_last or not has_choice or not self._can_begin_again():
@@ -359,6 +365,7 @@ class Batches(Generic[Batch]):
                     # If the steps have drawn between the earlier batches, these have got other numbers now.
                     self._has_other_kept_batches = bool(drawn_from(draws))
                 put_back_random_numbers(draws)
+                self._undo_side_effects()
                 self._next_in_epoch()
                 progress.after(taken := self._position.taken)
                 if taken == 1 and self._later_state and self._needs_later_state:
@@ -373,6 +380,10 @@ class Batches(Generic[Batch]):
             is_same = not wanted.digests
         self._position = self._position._replace(taken=until, total=wanted.total)
         return (until < wanted.taken or self._passes.arrive()) and is_same
+
+    def _undo_side_effects(self) -> None:
+        if self._undoes_side_effects and self._side_effects:
+            self._side_effects.undo()
 
     def _resize(self, until: int, wanted: Position) -> Position | None:
         """Returns the position after the same samples if the batch size has changed, as the first batch shows."""
@@ -397,6 +408,7 @@ class Batches(Generic[Batch]):
         began = time.monotonic()
         with self._passes.taking(), self._random_numbers(self._position.taken):
             for taken in range(self._position.taken, until):
+                self._undo_side_effects()
                 next(self._batches)
                 progress.after(taken + 1)
         self._position = self._position._replace(taken=until)
@@ -503,6 +515,8 @@ class Batches(Generic[Batch]):
             # Not mixed with the rank: some samplers need the same order on all ranks.
             self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
         self._batches = iter(self._loader)
+        if self._later_state and self._side_effects is None:
+            self._side_effects = SideEffects(self._batches)
         self._is_plain = self._wraps_builtin = False
         if not self._position.taken and _has_state(self._loader) and not self._position.states:
             # Without this entry, a later state would count as the first one, and not be compared.
@@ -605,13 +619,15 @@ class Epoch(Batches[Batch]):
         """Moves to ``position`` like `go_to`. Returns a list with the last fetched batch if it is still unused.
 
         A wrapper that prints the script's meters between two batches fails while these are empty. Then there is a
-        second try, in which ``later_state`` is called after the first batch.
+        second try, in which ``later_state`` is called after the first batch. A third try undoes the wrapper's
+        `SideEffects` before each batch.
         """
         self._later_state, self._is_last_unused = later_state, position.is_last_unused
         if hasattr(self._loader, "iteration"):
             self._loader.iteration = position.epoch
         self.go_to(position._replace(is_last_unused=True), on_all_ranks)
         last, self._last, self._later_state = self._last, [], None
+        self._side_effects = None
         return last if (self._resized or position).is_last_unused else []
 
     __next__ = Batches._next_in_epoch
