@@ -16,6 +16,8 @@ from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
 MOST_FILES, LARGEST = 64, 64 << 20
+IMAGES = (".png", ".jpg", ".jpeg", ".pdf", ".svg")
+"""The size of a plot goes up and down as it gains points, and so says nothing about lost ones."""
 
 
 class Rewrites:
@@ -30,6 +32,8 @@ class Rewrites:
     def before_write(self, path: str) -> None:
         """Notes that a step is about to rewrite ``path``."""
         self.before_leaving(path)
+        if path.endswith(IMAGES):
+            return
         if path in self._opened:
             self._note_size(path)
         if path in self._sizes or len(self._opened) < MOST_FILES:

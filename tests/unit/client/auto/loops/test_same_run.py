@@ -69,6 +69,56 @@ def test_the_loop_of_a_typechecked_function_resumes(trial, tmp_path, script):
     assert read(tmp_path).splitlines().count("step 0") == 1
 
 
+def test_a_repeated_step_replaces_the_symlink_to_the_last_checkpoint(trial, tmp_path, script):
+    link = "os.path.islink('out/last') and os.unlink('out/last'); os.symlink(f'{epoch}.pt', 'out/last')"
+    evaluate = "torch.save(epoch, f'out/score{epoch}.pt'); torch.no_grad()(lambda: model[0](torch.ones(4)))()"
+    write(script, "os.makedirs(out := 'out')", end=f"{SAVE}; {link}; {evaluate}")
+    # The kill comes in the first evaluation, after the link was made.
+    check_same_tree(trial, tmp_path, script, kills=(9,))
+
+
+WITH_REPORTER = """\
+import torch
+from parts import build, update
+
+class Reporter:
+    def __init__(self):
+        self.open, self.rows = set(), []
+
+    def timed(self, batches):
+        for batch in batches:
+            assert "time" not in self.open
+            self.open.add("time")
+            yield batch
+
+    def close_step(self, loss):
+        self.open = set()
+        self.rows.append(loss)
+
+model, optimizer = build()
+loader = torch.utils.data.DataLoader(torch.randn(48, 4), 4, shuffle=True)
+reporter = Reporter()
+for epoch in range(2):
+    for step, batch in enumerate(reporter.timed(loader)):
+        reporter.close_step(update(optimizer, model(batch).square().mean()))
+print("rows", reporter.rows)
+"""
+
+
+def test_a_generator_that_counts_on_the_loops_body_is_fast_forwarded(trial, tmp_path, script):
+    script.write_text(WITH_REPORTER)
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    out = tmp_path / "out"
+    assert [trial(out, script, **order) for order in ({"kill_at": 21}, {"kill_at": 21}, {})] == [KILLED, KILLED, 0]
+    assert notes(out) == notes(plain)
+
+
+def test_a_plot_that_gets_smaller_after_a_resume_has_lost_nothing(trial, tmp_path, script):
+    draw = "Path('out/loss.png').write_bytes(bytes(1000 + 100 * step if epoch == 0 else 500))"
+    write(script, "os.makedirs('out')", step=draw)
+    check_same_tree(trial, tmp_path, script, kills=(9,))
+
+
 def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
     fetch = "print('downloads', flush=True); os.mkdir('data'); Path('data/a').write_text('1')"
     download = f"if not os.path.exists('data'): {fetch}"
