@@ -41,6 +41,14 @@ def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_
     expected |= {f"W&B: count at step {count + 1}": str(count) for count in range(12)}
     expected |= {f"W&B: epoch at step {count + 1}": str(count // 4) for count in range(12)}
     assert points_by_step(tmp_path) == expected
+    assert "numbers this run's points itself" not in read(tmp_path)
+
+
+def test_a_resume_says_that_wandb_numbers_the_points_that_it_takes_from_tensorboard(trial, tmp_path, script):
+    pytest.importorskip("wandb")
+    set_up = "import wandb\nwandb.init(sync_tensorboard=True)"
+    restart_and_resume(trial, tmp_path, script, set_up, "wandb.log({'total': total})")
+    assert "W&B numbers this run's points itself" in read(tmp_path)
 
 
 @pytest.mark.parametrize("folder", ["f'runs/{time.time_ns()}'", "'runs/named'"], ids=["dated", "named"])

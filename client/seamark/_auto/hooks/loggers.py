@@ -38,6 +38,10 @@ NOT_CONTINUED = ("aim", "clearml", "comet_ml", "neptune", "neptune_scale", "swan
 LATER_RUN = "after a rollback"
 """Ends the name of the `Note` with the step of the latest ``--resume-step``, and the W&B run that it has begun."""
 EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
+UNCOUNTED_STEPS = (
+    "W&B numbers this run's points itself, as with sync_tensorboard or in shared mode. After the resume, its curves "
+    "may have the repeated steps twice, and later points at other steps. Plot them against a step that the script logs"
+)
 WANDB_FLUSH, WANDB_FLUSH_SECONDS = "x_transaction_log_flush_interval", 0.1
 """W&B can't flush on request. Its process writes every 15 s by default, and drops the rest if the rank is killed."""
 MOST_BATCHES = 100
@@ -148,7 +152,12 @@ def _patch_wandb_steps(module: Any) -> None:
 
     def log(run: Any, data: Any, step: int | None = None, commit: bool | None = None) -> None:
         script = current_run()
-        if script is None or not script.is_in_script or not _counts_steps(script, run):
+        if script is None or not script.is_in_script:
+            original(run, data, step, commit)
+            return
+        if not _counts_steps(script, run):
+            if step is None and script.has_state and run.settings.mode != "disabled":
+                tell_user(UNCOUNTED_STEPS)
             original(run, data, step, commit)
             return
         steps = script.outputs.logger_steps
