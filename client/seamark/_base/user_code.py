@@ -13,7 +13,8 @@ from seamark._base.job_settings import IGNORED_FILES, OWN_PACKAGES
 from seamark._base.source_files import STANDARD_LIBRARY
 
 SEAMARK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-NOT_THE_USERS = (STANDARD_LIBRARY, SEAMARK + os.sep, SEAMARK + "d" + os.sep, "<")
+_DAEMONS_IN_CHECKOUT = os.path.join(os.path.dirname(os.path.dirname(SEAMARK)), "daemons", "seamarkd", "")
+NOT_THE_USERS = (STANDARD_LIBRARY, SEAMARK + os.sep, SEAMARK + "d" + os.sep, _DAEMONS_IN_CHECKOUT, "<")
 LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*", "deepspeed/runtime/*")
 """Path patterns treated as library code although they are not installed.
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import re
 
-from seamark.protocol.messages import Sender
+from seamark.protocol.messages import NoteSender
 
 ANY_RANK = "*"
 _NUMBER = re.compile(r"(\d{1,9}|\*)")
 _LETTER = re.compile(r"[^\W\d_]")
 
 
-def joined(known: str, new: str, sender: Sender) -> str | None:
+def joined(known: str, new: str, sender: NoteSender) -> str | None:
     """Returns the note that stands for both, or None if they are about different things.
 
     Args:
@@ -34,17 +34,17 @@ def joined(known: str, new: str, sender: Sender) -> str | None:
     return " ".join(words)
 
 
-def names_rank(text: str, sender: Sender) -> bool:
+def names_rank(text: str, sender: NoteSender) -> bool:
     """Whether a name in the note has the number of its sender, which is one of several ranks."""
     numbers = [number for word in text.split(" ") if _LETTER.search(word) for number in _NUMBER.findall(word)]
     return sender.world_size > 1 and any(_is_own(number, sender) for number in numbers)
 
 
-def _is_own(number: str, sender: Sender) -> bool:
+def _is_own(number: str, sender: NoteSender) -> bool:
     return number != ANY_RANK and int(number) in (sender.rank, sender.local_rank)
 
 
-def _joined_name(known: str, new: str, sender: Sender) -> str | None:
+def _joined_name(known: str, new: str, sender: NoteSender) -> str | None:
     known_parts, new_parts = _NUMBER.split(known), _NUMBER.split(new)
     # A number that stands alone, such as a step or a size, is not a rank's part of a name.
     if known_parts[::2] != new_parts[::2] or not _LETTER.search(new):

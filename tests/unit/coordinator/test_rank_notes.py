@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import OTHER_NOTE, Note, Sender
+from seamark.protocol.messages import OTHER_NOTE, Note, NoteSender
 from seamarkd.cli.run.progress import NOTE_WAIT, Notes
 from seamarkd.common.rank_notes import joined
 from seamarkd.coordinator.model.jobs.notes import add_note_of_rank
@@ -29,7 +29,7 @@ from support.statuses import job
     ],
 )
 def test_notes_are_joined_only_if_a_name_differs_in_the_senders_rank(known, new, expected):
-    assert joined(known, new, Sender(3, 1, world_size=4)) == expected
+    assert joined(known, new, NoteSender(3, 1, world_size=4)) == expected
 
 
 class Job:
@@ -37,7 +37,7 @@ class Job:
         self.ranks, self.notes, self.coded_notes = ranks, [], []
 
     def hears(self, text, rank, code=OTHER_NOTE):
-        note = Note(text, code, sender=Sender(rank, rank % 8, self.ranks))
+        note = Note(text, code, sender=NoteSender(rank, rank % 8, self.ranks))
         return add_note_of_rank(self.notes, self.coded_notes, note)
 
     def status(self, state="RUNNING"):

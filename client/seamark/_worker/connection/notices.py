@@ -25,7 +25,7 @@ from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import AnyReport, ResumeVerdict, Sender, StepLoss
+    from seamark.protocol.messages import AnyReport, NoteSender, ResumeVerdict, StepLoss
 
 log = logging.getLogger("seamark")
 
@@ -63,14 +63,14 @@ def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", op
             handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
 
 
-def _sender() -> Sender | None:
+def _sender() -> NoteSender | None:
     """Returns this rank's place according to torchrun's variables, or None if they are not set."""
-    from seamark.protocol.messages.advice import Sender
+    from seamark.protocol.messages.advice import NoteSender
 
     numbers = [os.environ.get(name, "") for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")]
     if not all(number.isdecimal() for number in numbers):
         return None
-    return Sender(*map(int, numbers))
+    return NoteSender(*map(int, numbers))
 
 
 # The layer of object storage is below this one.

@@ -35,7 +35,7 @@ OTHER_NOTE = "other"
 """The code of any other note. Only earlier releases leave the code empty."""
 
 
-class Sender(Part, frozen=True):
+class NoteSender(Part, frozen=True):
     """The place of a rank in its job. The coordinator does not know the ranks that a launcher has started."""
 
     rank: Count
@@ -55,4 +55,4 @@ class Note(Part, frozen=True, tag="note"):
     text: Text
     code: Short = ""
     options: tuple[Given, ...] = ()
-    sender: Sender | None = None
+    sender: NoteSender | None = None

@@ -96,7 +96,7 @@ NEW = {
     *("SharedState.hardware_fault", "DrillReport", "ErrorReport"),
     *("ResumeVerdict", "LossReport", "StepLoss"),
     *("RankReport", "HardwareReport", "Welcome.takes_reports", "Cause.code", "Cause.is_own"),
-    *("Note", "Sender", "JobStatus.coded_notes", "AbortJob.code", "AbortJob.options"),
+    *("Note", "NoteSender", "JobStatus.coded_notes", "AbortJob.code", "AbortJob.options"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
 that the receiver is newer."""
