@@ -48,7 +48,8 @@ def put_back(run: ScriptRun, baseline: Baseline, loop: tuple[str, int]) -> bool:
 
 
 def _name_split(run: ScriptRun, first: str, new: str) -> None:
-    if run.outputs.journal.is_changed_after(spelled(first), 0):
+    # The first name may be a link to the new one.
+    if spelled(first) != spelled(new) and run.outputs.journal.is_changed_after(spelled(first), 0):
         tell_user(
             f"the run's earlier output is in {shown_path(first)}, and its new output in {shown_path(new)}, because "
             "the script was not seen to create that path. To keep one name, create it with os.makedirs first"
