@@ -308,6 +308,8 @@ def _without_first(position: Position, own_pass: dict[str, Any], count: int) -> 
     """Returns the position of an iterator with a single pass, as if its first ``count`` batches were not counted."""
     return position._replace(
         taken=position.taken - count,
+        # The RNG state from before the first of these would replace that of the batch which follows them.
+        random_numbers=None if count else position.random_numbers,
         digests={number - count: digest for number, digest in position.digests.items() if number > count},
         draws={number - count: states for number, states in position.draws.items() if number > count},
         passes=(1, {0: own_pass | {"handed before": own_pass["handed before"] + count}}),
