@@ -11,7 +11,7 @@ SCRIPT = """
 import os, sys
 from pathlib import Path
 from seamark._base.free_memory import free_bytes
-from seamarkd.agent.host.oom import own_counter
+from seamark._base.oom_kills import own_counter
 
 assert own_counter(Path("/proc/self/cgroup").read_text())
 print("ready", flush=True)

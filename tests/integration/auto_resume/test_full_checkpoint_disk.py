@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -113,4 +114,4 @@ def test_a_state_that_lacks_a_rank_gives_way_to_the_scripts_checkpoint(tmp_path:
             assert run.finish(200) == 0, run.text()
             assert "begins at 12" in run.text(), run.text()
             assert "before step 0;" not in run.text(), run.text()
-            assert "can then load its own own.pth" in run.text()
+            assert re.search(r"can then load its own \S*/own.pth", run.text()), run.text()
