@@ -91,9 +91,8 @@ def test_a_kill_takes_no_finished_step_out_of_a_log(trial, tmp_path: Path, scrip
 
 def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path: Path, script: Path) -> None:
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
-    assert f"attached to the loop at train.py:7, inside the loop at train.py:6, and saves to {directory.name}" in read(
-        out
-    )
+    loops = "the loop at ../train.py:7, inside the loop at ../train.py:6"
+    assert f"attached to {loops}, and saves to {directory.name}" in read(out)
     edited = SCRIPT.replace("range(3)", "range(4)").replace("total = ", "for word in 'ab':\n    word.upper()\ntotal = ")
     script.write_text(edited)
     assert trial(out, script) == trial(tmp_path / "plain", script, resumes=False) == 0

@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 NOT_NEEDED = {
     "no_name", "_eval_dataloaders", "_fs", "_hparams", "_hparams_initial", "_last_time_checked", "_last_val_time",
-    "_loggers", "_train_start_time", "_last_lr", "_take_model_step",
+    "_loggers", "_train_start_time", "_last_lr", "_take_model_step", "_iterator",
 }  # fmt: skip
-"""The first one changes nothing. Seamark leaves the others alone, needs them only for a log, or only in ``verify``."""
+"""The first one changes nothing. Seamark leaves the others alone, or needs them only for a log, speed or ``verify``."""
 
 
 @pytest.mark.parametrize(

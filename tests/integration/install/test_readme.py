@@ -48,13 +48,12 @@ AROUND_THE_LOOP = """
 import seamark, torch
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+schedule = torch.optim.lr_scheduler.ConstantLR(optimizer)
 data = torch.utils.data.TensorDataset(torch.ones(4, 1), torch.ones(4, 1))
 sampler = torch.utils.data.DistributedSampler(data, 1, 0)
 loader = torch.utils.data.DataLoader(data, sampler=sampler)
-best, losses = 100, iter(range(10, 0, -1))
-evaluate = lambda model: next(losses)
 {}
-print("best", best)
+print("last step", step, "in epoch", sampler.epoch)
 """
 
 
@@ -132,7 +131,7 @@ def test_the_shard_of_a_killed_rank_is_retried(tmp_path: Path, env: dict[str, st
 
 
 def test_the_tracked_loop_runs(tmp_path: Path, env: dict[str, str]) -> None:
-    (loop,) = (block for block in blocks((ROOT / "docs/train/track.md").read_text(), "python") if "epochs(10)" in block)
+    (loop,) = blocks((ROOT / "docs/train/track.md").read_text(), "python")
     (tmp_path / "train.py").write_text(AROUND_THE_LOOP.format(loop))
-    assert "best 1\n" in typed(["python train.py"], tmp_path, env)
+    assert "last step 9999 in epoch 2499\n" in typed(["python train.py"], tmp_path, env)
     assert list((tmp_path / "ckpt").glob("*.done"))

@@ -232,9 +232,9 @@ def kill_importing_keeper(run: Run) -> None:
 def test_a_keeper_that_is_killed_while_it_imports_is_started_again(importing: Run) -> None:
     kill_importing_keeper(importing)
     life(importing, 0)
-    end(importing, 0, 0)
-    assert importing.finish() == 0, importing.text()
-    assert " s, 1 restart" in importing.text(), "it is charged"
+    end(importing, 0, 1)
+    assert importing.finish() == 1, importing.text()
+    assert not (importing.home / "pid-1").exists(), "the keeper has used up the job's only restart"
 
 
 def test_so_is_one_that_takes_the_place_of_another(cluster: Suite, importing: Run) -> None:
