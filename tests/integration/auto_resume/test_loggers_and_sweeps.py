@@ -31,15 +31,28 @@ def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, scri
     assert ("W&B begins another run" in read(tmp_path)) == (runs > 1)
 
 
+LOG_AND_WAIT = """\
+import pathlib, wandb
+
+def log_and_wait(count):
+    wandb.log({"count": count, "label": f"point-{count}-end"})
+    files = list(pathlib.Path("wandb").glob("offline-run-*/*.wandb"))
+    while not any(f"point-{count}-end".encode() in path.read_bytes() for path in files):
+        time.sleep(0.01)
+
+"""
+"""W&B needs a moment to write a point, and a kill may follow at once."""
+
+
 def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_path, script):
     pytest.importorskip("wandb")
-    set_up = "import wandb\nwandb.init()\nwandb.log({'before': 1})"
-    # W&B needs a moment to write the point, and the kill follows at once.
-    step = "wandb.log({'epoch': epoch}, commit=False); wandb.log({'count': 4 * epoch + step}); time.sleep(0.3)"
+    set_up = LOG_AND_WAIT + "wandb.init()\nwandb.log({'before': 1})"
+    step = "wandb.log({'epoch': epoch}, commit=False); log_and_wait(4 * epoch + step)"
     restart_and_resume(trial, tmp_path, script, set_up, step, end="wandb.log({'after': 1})")
     expected = {"W&B: runs": 1, "W&B: before at step 0": "1", "W&B: after at step 13": "1"}
     expected |= {f"W&B: count at step {count + 1}": str(count) for count in range(12)}
     expected |= {f"W&B: epoch at step {count + 1}": str(count // 4) for count in range(12)}
+    expected |= {f"W&B: label at step {count + 1}": f'"point-{count}-end"' for count in range(12)}
     assert points_by_step(tmp_path) == expected
     assert "numbers this run's points itself" not in read(tmp_path)
 
