@@ -1,5 +1,6 @@
-"""A pretrained model is fine-tuned on two hosts with the default settings, and something fails every few minutes.
+"""A pretrained model is fine-tuned on two hosts, and something fails every few minutes.
 
+The hosts have room for 2.2 copies of the state, and otherwise the default settings.
 The test's directory keeps the terminals, the logs, ``events.jsonl``, ``samples.jsonl`` and the compared files.
 """
 
@@ -44,6 +45,9 @@ SECONDS, STEPS, PAUSE = size((0, 250, 2), (3600, 750, 4))
 SCRIPT = (PROGRAMS / "unchanged/fine_tuning.py", f"--model={MODEL}", f"--steps={STEPS}", f"--pause={PAUSE}")
 MASTER, OTHER = HOSTS
 MB = 1e6
+STATE = 4 * (22_714_000 + 2 * 3_697_500)
+"""The bytes of the model's weights, and of Adam's two moments for those that are trained."""
+ROOM = 2.2 * STATE
 SLACK = {"daemons MB": 10, "processes MB": 100, "memfd MB": 10, "descriptors": 4, "bucket MB": 100, "objects": 40}
 """How far a figure's median in the last third may exceed its highest level in the first half."""
 # Two of these processes start only with a rank's first checkpoint.
@@ -232,12 +236,14 @@ def pretrained(tmp_path, monkeypatch):
 
 
 @pytest.mark.proof
+@pytest.mark.alone  # On a crowded machine, a preempted host runs out of its time to save, and loses its files.
 @pytest.mark.timeout(SECONDS + 3600)
 @pytest.mark.usefixtures("pretrained")
 def test_it_ends_with_the_files_of_torchrun_and_nothing_grows(s3, bucket, tmp_path, monkeypatch):
     require(not (why := can_have_machines()), why)
     for name in [name for name in os.environ if name.startswith("SEAMARK_")]:
         monkeypatch.delenv(name)
+    monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", str(int(ROOM / 2**20)))
     failures = schedule(rng := random.Random(SEED))
     with ThreadPoolExecutor() as thread, Cloud(tmp_path, s3, bucket) as cloud:
         reference = thread.submit(run_reference, tmp_path / "torchrun")
@@ -282,6 +288,8 @@ def check_growth(place):
     grown = []
     for (owner, name), levels in levels_in(place).items():
         print(f"{owner}, {name}: {levels}")
+        if name == "memfd MB":
+            assert 2 * STATE / MB <= max(levels) <= ROOM / MB, "the host should hold two copies, and no more"
         # A short run ends before its snapshots and checkpoints have taken all their room.
         if SECONDS:
             assert len(levels) >= 8
