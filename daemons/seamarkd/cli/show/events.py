@@ -29,6 +29,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.options import config_option
 from seamarkd.cli.show.history import History, Target, history_of
+from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import standalone_directory
@@ -146,7 +147,10 @@ def past_events(job: str, stored: History, items: Sequence[Event | str]) -> list
     return found
 
 
-def _identity(failure: Failure) -> tuple[str, str, int]:
+def _identity(failure: Failure) -> tuple[str, str | float, int]:
+    if hangs_with_its_job(failure):
+        # The event has the process that reported the hang, and the stored failure the one that is waited for.
+        return failure.kind, failure.published_at, failure.iteration
     return failure.kind, failure.incarnation, failure.iteration
 
 

@@ -25,6 +25,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
+from seamarkd.cli.show.events import past_events
 from seamarkd.cli.show.history import History
 from seamarkd.cli.show.why_output import show_incidents
 from seamarkd.common.detectors import NEVER_HEARD, NO_RANK_WORKS, UNKNOWN
@@ -215,6 +216,17 @@ def test_the_incident_of_a_hang_names_the_rank_that_is_waited_for(reporter: int,
     assert (named.member, named.incarnation, named.rank) == ("j/1", "i1", 1)
     assert named.node == ("n" if reporter == 1 else "n1")
     assert named.cause.text.splitlines()[1].startswith("rank 1 is waited for")
+
+
+@pytest.mark.parametrize("reporter", [0, 1])
+def test_the_events_list_a_hang_once_whichever_rank_its_incident_names(reporter: int) -> None:
+    log = IncidentLog()
+    failed(log, hang(reporter))
+    for rank in range(2):
+        log.timeline(stands(rank, "" if rank == 1 else "all_reduce"), "n")
+    stored = History("", log.incidents, [], 0.0)
+    assert past_events("j", stored, [FailureEvent("j", "ranks", 1, 1, hang(reporter))]) == []
+    assert len(past_events("j", stored, [])) == 1, "the lighthouse has forgotten it"
 
 
 def test_the_incident_of_a_hang_keeps_its_rank_if_no_rank_is_waited_for() -> None:
