@@ -67,6 +67,8 @@ for name; do
         python -m pytest tests/unit/client/variables/test_tables.py
         python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,patches}.py
+        install wandb==0.30.0
+        python -m pytest tests/integration/auto_resume/test_loggers_and_sweeps.py -k old_wandb
         ;;
     public | public:*)
         chosen=()

@@ -88,6 +88,7 @@ LEROBOT = (
     "--eval.batch_size=2 --steps=80 --batch_size=4 --num_workers=1 --log_freq=3 --save_freq=25 --eval_freq=30 "
     "--wandb.enable=true --wandb.mode=offline"
 )
+GAP = ("W&B: train/", "W&B's curves may have a gap")
 ESPNET = (
     f"-m espnet2.bin.asr_train --config {PROGRAMS}/espnet.yaml --output_dir exp --resume true --ngpu 0 "
     "--dist_backend gloo --multiprocessing_distributed false "
@@ -108,7 +109,7 @@ def crowded(requirements, words, *more, **options) -> Training:
 
 
 TRAININGS = {
-    "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes),
+    "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes, named=GAP),
     "espnet": crowded(
         "espnet==202511 torch==2.12.1 torchaudio==2.11.0 typeguard==4.4.4 matplotlib", ESPNET, inputs.speech, "exp"
     ),

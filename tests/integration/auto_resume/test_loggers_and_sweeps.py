@@ -3,10 +3,11 @@
 import re
 
 import pytest
+from packaging.version import Version
 
 from public.wandb_curves import wandb_points as points_by_step
 from support.spot_machines import saved_steps
-from support.trials import ABORTED, KILLED, SCRIPT, read
+from support.trials import ABORTED, KILLED, SCRIPT, read, write
 from support.unchanged_scripts import train_with_faults
 
 pytestmark = pytest.mark.timeout(400)
@@ -156,6 +157,19 @@ def test_wandb_has_each_point_after_a_kill_of_another_rank_and_after_sigterm(tmp
     train_with_faults(tmp_path, "backward:5,term:9", [script], code=143)
     train_with_faults(tmp_path, "backward:5,term:9", [script])
     assert wandb_points(tmp_path / "out") == set(range(16))
+
+
+@pytest.mark.parametrize(("failure", "code"), [("os.kill(os.getpid(), signal.SIGKILL)", KILLED), ("1 / 0", 1)])
+def test_a_resume_says_if_an_old_wandb_has_dropped_points(trial, tmp_path, script, failure, code):
+    is_old = Version(pytest.importorskip("wandb").__version__) < Version("0.31")
+    end = f"if epoch == 1 and 'FAILS' in os.environ: {failure}"
+    write(script, "import wandb\nwandb.init()", step="wandb.log({'total': total})", end=end)
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    assert trial(tmp_path, script, variables=variables | {"FAILS": "1"}) == code, read(tmp_path)
+    assert trial(tmp_path, script, variables=variables) == 0, read(tmp_path)
+    ids = wandb_ids(tmp_path)
+    assert (len(ids), len(set(ids))) == (2, 1)
+    assert ("W&B's curves may have a gap" in read(tmp_path)) == (is_old and code == KILLED)
 
 
 UNTIL_WRITTEN = """\

@@ -14,6 +14,7 @@ import traceback
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from seamark._auto.files import spelling
@@ -44,6 +45,12 @@ UNCOUNTED_STEPS = (
 )
 WANDB_FLUSH, WANDB_FLUSH_SECONDS = "x_transaction_log_flush_interval", 0.1
 """W&B can't flush on request. Its process writes every 15 s by default, and drops the rest if the rank is killed."""
+WANDB_HEADER, WANDB_BLOCK = 7, 32768
+"""Sizes in W&B's local file, in bytes. A release without `WANDB_FLUSH` writes only whole blocks until its run ends."""
+LOST_POINTS = (
+    "W&B's curves may have a gap before the resumed step: this release of W&B drops its latest points if a rank is "
+    "killed. wandb 0.31 and later keep them"
+)
 MOST_BATCHES = 100
 """The number of MLflow's latest asynchronous batches that a snapshot waits for. MLflow writes them in order."""
 
@@ -136,7 +143,10 @@ def _patch_wandb(wandb: Any) -> None:
         with folder_of_script(given("dir", "root_dir") or os.environ.get("WANDB_DIR")):
             run = original(*arguments, **named)
         if name and isinstance(run.id, str):
-            _link_earlier_files(script, name, run.dir, is_resumed=bool(first))
+            earlier = _earlier_directories(script, name, run.dir, is_resumed=bool(first))
+            _link_earlier_files(script, earlier, run.dir)
+            if earlier and not _has_flush_interval(wandb) and _is_cut_off(earlier[-1]):
+                tell_user(LOST_POINTS)
             if first and (text := _wandb_note(first, run.id, new_at)):
                 tell_user(text)
             # The old run stays the current one until the rollback has happened.
@@ -195,25 +205,44 @@ def _counts_steps(script: ScriptRun, run: Any) -> bool:
     return True
 
 
+def _has_flush_interval(wandb: Any) -> bool:
+    return WANDB_FLUSH in getattr(wandb.Settings, "model_fields", ())
+
+
 def _flush_often(wandb: Any) -> None:
     """Shortens the flush interval of W&B's session, unless the user has set one. ``wandb.init`` may override it."""
-    if WANDB_FLUSH in getattr(wandb.Settings, "model_fields", ()) and LOGGER_TIMEOUT.read():
+    if _has_flush_interval(wandb) and LOGGER_TIMEOUT.read():
         settings = wandb.sdk.wandb_setup.singleton().settings
         if WANDB_FLUSH not in settings.model_fields_set:
             setattr(settings, WANDB_FLUSH, WANDB_FLUSH_SECONDS)
 
 
-def _link_earlier_files(script: ScriptRun, name: str, directory: str, *, is_resumed: bool) -> None:
-    """Links into the new ``run.dir`` of a resumed W&B run what the script has written into the earlier ones."""
+def _is_cut_off(directory: str) -> bool:
+    """Whether the process of W&B that had this ``run.dir`` has ended without writing the last block of its file."""
+    files = Path(directory).parent.glob("run-*.wandb")
+    try:
+        sizes = [file.stat().st_size for file in files]
+    except OSError:
+        return False
+    return any(size == WANDB_HEADER or size % WANDB_BLOCK == 0 for size in sizes)
+
+
+def _earlier_directories(script: ScriptRun, name: str, directory: str, *, is_resumed: bool) -> list[str]:
+    """Records the new ``run.dir`` of a W&B run, and returns those of its earlier attempts, the oldest first."""
     note = f"directories of {name}"
     earlier = script.notes.get(note, []) if is_resumed else []
-    for before in map(script.record.absolute, reversed(earlier)):
+    script.note(note, [*earlier, script.record.portable(spelling.spelled(directory))])
+    return [script.record.absolute(each) for each in earlier]
+
+
+def _link_earlier_files(script: ScriptRun, earlier: list[str], directory: str) -> None:
+    """Links into the new ``run.dir`` of a resumed W&B run what the script has written into the earlier ones."""
+    for before in reversed(earlier):
         for entry in glob.glob("*", root_dir=before, include_hidden=True):
             if script.outputs.journal.has(path := os.path.join(before, entry)) and not os.path.islink(path):
                 # A later attempt may have replaced the file.
                 with contextlib.suppress(OSError):
                     os.symlink(os.path.relpath(path, directory), os.path.join(directory, entry))
-    script.note(note, [*earlier, script.record.portable(spelling.spelled(directory))])
 
 
 def _after_rollback(script: ScriptRun, name: str, first: str) -> tuple[str, int]:
