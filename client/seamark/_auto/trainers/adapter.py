@@ -155,7 +155,7 @@ class TrainerAdapter:
         self.passed_batches = 0
         self._position, self._at_end = LoopPosition(), dict[str, Any]()
         self._state: TrackedState | None = None
-        self._training_loader: object = None
+        self._saved_elsewhere: list[object] = []
 
     @property
     def directory(self) -> str:
@@ -176,7 +176,8 @@ class TrainerAdapter:
         self.lifecycle.close(is_exiting=isinstance(error, SystemExit))
         if self._state:
             self.run.close()
-        self._state = self._position.epoch = self._trainer = self._training_loader = None
+        self._state = self._position.epoch = self._trainer = None
+        self._saved_elsewhere = []
         if self._script:
             self._script.end_training()
 
@@ -215,7 +216,7 @@ class TrainerAdapter:
         self._restore_first_names()
         with refused_together():
             self._beside, self._frozen = beside, FrozenWeights(frozen, _names_of_weights(objects))
-            self._training_loader = loader
+            self._saved_elsewhere = [loader, *managed]
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
             state.setup = Setup({**objects, **self._attributes.objects})
@@ -372,7 +373,8 @@ class TrainerAdapter:
 
     def _other_loaders(self) -> dict[str, Any]:
         """Returns the DataLoaders that the trainer and its callbacks hold, such as one for evaluations, by path."""
-        return {path: each for path, each in self._attributes.loaders().items() if each is not self._training_loader}
+        left_out = set(map(id, self._saved_elsewhere))
+        return {path: each for path, each in self._attributes.loaders().items() if id(each) not in left_out}
 
     def _note_end(self, *, has_ended: bool) -> None:
         if self.directory:
