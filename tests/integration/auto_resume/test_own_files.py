@@ -238,3 +238,11 @@ def test_a_child_run_of_lightning_in_a_dated_folder_has_the_rows_of_its_parent(t
     child, reference = (max(home.glob("logs/1*")) / "lightning_logs/version_0" for home in (out, plain))
     assert read(child, "metrics.csv") == read(reference, "metrics.csv")
     assert os.listdir(child / "checkpoints") == os.listdir(reference / "checkpoints")
+
+
+def test_a_link_to_a_folder_that_is_renamed_into_place_travels_as_a_link(trial, tmp_path, script, travels):
+    save = "os.mkdir(f'out/{epoch}'); torch.save(total, f'out/{epoch}/a.pt')"
+    link = "os.symlink(str(epoch), 'out/new'); os.replace('out/new', 'out/last')"
+    write(script, "os.makedirs('out', exist_ok=True)", end=f"{save}; {link}")
+    assert trial(out := tmp_path / "a", script, variables=travels) == 0, read(out)
+    assert stored(tmp_path) == ["moments", "out/0/a.pt", "out/1/a.pt", "out/2/a.pt", "out/last", "result"]

@@ -397,7 +397,7 @@ def _rename(run: ScriptRun, original: Original, src: Any, dst: Any, **named: Any
     if decide(outputs, Operation.REPLACE if replaces_output else Operation.RENAME, source) is Action.SKIP:
         return
     kind: Kind = "checkpoint" if target.endswith(STATES) else "binary"
-    if os.path.isdir(source):
+    if os.path.isdir(source) and not os.path.islink(source):
         kind = "directory"
     action = decide(outputs, Operation.WRITE if kind == "binary" else Operation.SAVE, target)
     if action is Action.DIVERT and outputs.is_fresh(source):

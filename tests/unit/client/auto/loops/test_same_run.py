@@ -77,6 +77,15 @@ def test_a_repeated_step_replaces_the_symlink_to_the_last_checkpoint(trial, tmp_
     check_same_tree(trial, tmp_path, script, kills=(9,))
 
 
+def test_a_repeated_step_renames_a_symlink_to_its_folder_into_place(trial, tmp_path, script):
+    save = "os.makedirs(f'out/{epoch}', exist_ok=True); torch.save(total, f'out/{epoch}/a.pt')"
+    link = "os.symlink(str(epoch), 'out/new'); os.replace('out/new', 'out/last')"
+    evaluate = "torch.no_grad()(lambda: model[0](torch.ones(4)))()"
+    write(script, "os.makedirs('out')", end=f"{save}; {link}; {evaluate}")
+    check_same_tree(trial, tmp_path, script, kills=(9, 10))
+    assert (tmp_path / "moved/out/last").readlink().name == "2"
+
+
 WITH_REPORTER = """\
 import torch
 from parts import build, update
