@@ -60,6 +60,10 @@ class Socket(NamedTuple):
             os.close(fd)
             raise
 
+    def is_open(self) -> bool:
+        """Whether the descriptor is still this socket."""
+        return _socket_inode(self.fd) == self.inode
+
     def _check(self, fd: int) -> None:
         if _socket_inode(fd) != self.inode:
             raise OSError(f"descriptor {self.fd} is no longer the socket with inode {self.inode}")
@@ -84,7 +88,7 @@ class GlooLoop(NamedTuple):
         watched = _watched(self.epoll_fd)
         if self.listener not in watched:
             return []
-        return [s for s in watched if s != self.listener and _socket_inode(s.fd) == s.inode]
+        return [s for s in watched if s != self.listener and s.is_open()]
 
 
 class Creation:

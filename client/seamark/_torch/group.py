@@ -29,6 +29,7 @@ from seamark._torch.distributed import OWN_GROUPS
 from seamark._torch.gloo_sockets import Creation, GlooLoop, GroupWatch
 from seamark._torch.init_again import destroy_without_deadlock
 from seamark._torch.membership import check_peer, job_secret, warn_of_relay
+from seamark._torch.private_sockets import keep_from_children
 
 T = TypeVar("T")
 Answer = TypeVar("Answer")
@@ -175,11 +176,14 @@ def _check_peers(group: Any, links: _Links, peers: Iterable[int]) -> list[int]:
     """Connects to the peers that are new, and returns those whose connection is relayed."""
     relayed = []
     # In ascending order, so that no two ranks wait for each other.
-    for peer in sorted(set(peers) - links.peers):
+    new = sorted(set(peers) - links.peers)
+    for peer in new:
         with GroupWatch.connecting(group.size(), links.loops):
             if check_peer(group, peer, links.loops):
                 relayed.append(peer)
         links.peers.add(peer)
+    if new:
+        keep_from_children(links.loops)
     return relayed
 
 

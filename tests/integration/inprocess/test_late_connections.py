@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from support.checkout import PROGRAMS
+from support.standalone import torchrun
 
 pytestmark = pytest.mark.integration
 
@@ -17,3 +18,8 @@ def test_a_late_connection_carries_a_state_and_can_be_cut(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
     said = {line for line in done.stdout.splitlines() if line.startswith("rank")}
     assert said == {"rank 0 got []", "rank 1 got [2]", "rank 2 got [1]", "rank 1 was freed", "rank 2 was freed"}, done
+
+
+@pytest.mark.parametrize("start", ["fork", "exec"])
+def test_a_group_with_late_connections_can_be_destroyed_while_a_child_lives(start):
+    assert torchrun(PROGRAMS / "groups_with_children.py", start).count("has ended") == 2

@@ -20,9 +20,12 @@ from seamark._auto.sync import disks, lists
 from seamark._auto.sync.compile_cache import CompileCache
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.sending import Sender
+from seamark._base.open_files import close_all_from
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory, host_memory
 
+MEMORY_IN_COURIER = 3
+"""The descriptor under which the courier gets the job's host memory."""
 NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
 
 
@@ -57,6 +60,8 @@ def _send_compile_cache(memory: HostMemory, order: OutputOrder) -> list[str]:
 
 def main() -> None:
     """Runs the courier, which ends with its rank, even amid an upload."""
+    # The rank's connections would stay open for their peers after the rank has closed them.
+    close_all_from(MEMORY_IN_COURIER + 1)
     memory, requests = host_memory(), queue.Queue[bytes](1)
     assert memory is not None
 

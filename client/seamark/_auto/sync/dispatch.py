@@ -23,7 +23,6 @@ from seamark._torch.group import default_store, gather, own_rank, world_size
 from seamark._worker.connection.notices import some, tell_user
 
 LOOK_EVERY = 0.05
-MEMORY_IN_COURIER = 3
 
 _couriers: list[tuple[int, socket.socket]] = []
 """The process id of this process's courier and the connection to it, if it has one."""
@@ -130,10 +129,10 @@ def _start_courier(travel: Travel) -> socket.socket:
         pid = os.posix_spawn(
             sys.executable,
             [sys.executable, "-P", "-m", courier.__name__],
-            environ | {MEMORY_FD: str(MEMORY_IN_COURIER)},
+            environ | {MEMORY_FD: str(courier.MEMORY_IN_COURIER)},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, other.fileno(), 0),
-                (os.POSIX_SPAWN_DUP2, travel.ledger.descriptor, MEMORY_IN_COURIER),
+                (os.POSIX_SPAWN_DUP2, travel.ledger.descriptor, courier.MEMORY_IN_COURIER),
             ],
             setsigmask=SIGNALS,
         )
