@@ -38,6 +38,14 @@ def images(data: Path) -> None:
     (data / "Ultralytics/Arial.ttf").write_bytes(ImageFont.load_default().font_bytes)
 
 
+def boxes(data: Path) -> None:
+    """The images, and a setting without which ultralytics writes to the git checkout that it is installed in."""
+    images(data)
+    from ultralytics import settings
+
+    settings.update(runs_dir="runs")
+
+
 def language_model(data: Path) -> None:
     """A tiny checkpoint of litgpt, and instructions."""
     import torch

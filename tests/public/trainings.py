@@ -127,7 +127,7 @@ TRAININGS = {
     "mace": on_two_ranks("mace-torch==0.3.17 torch==2.13.0", MACE, inputs.molecules),
     "monai": on_two_ranks("monai==1.6.2 pytorch-ignite torch==2.13.0", PROGRAMS / "with_monai.py", curves="out"),
     "chemprop": Training("chemprop==2.3.1", CHEMPROP, inputs.chains, "out", **IN_SECOND_OF_THREE_EPOCHS),
-    "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.images),
+    "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.boxes),
     "open_clip": Training(OF_CLIP, f"python {CLIP}", inputs.images),
     "open_clip-2": Training(OF_CLIP, f"{TWO_RANKS} {CLIP}", inputs.images),
     "litgpt": Training("litgpt==0.5.13 transformers", LITGPT, inputs.language_model),
@@ -140,7 +140,7 @@ TRAININGS = {
     "fastai": Training("fastai==2.8.12", f"python {PROGRAMS}/with_fastai.py"),
     "ignite": Training("pytorch-ignite==0.5.5", f"python {PROGRAMS}/with_ignite.py"),
     "skorch": Training("skorch==1.4.0", f"python {PROGRAMS}/with_skorch.py"),
-    "tabnet": Training("pytorch-tabnet==4.1.0", f"python {PROGRAMS}/with_tabnet.py"),
+    "tabnet": Training("pytorch-tabnet==4.1.0 pandas", f"python {PROGRAMS}/with_tabnet.py"),
     "pykeen": Training("pykeen==1.11.1", f"python {PROGRAMS}/with_pykeen.py"),
     "diffusion": Training("denoising-diffusion-pytorch==2.3.4", f"python {PROGRAMS}/with_diffusion.py", inputs.images),
 }

@@ -45,7 +45,9 @@ def test_faults_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, plain, k
     check_kills(tmp_path, kind, plain(kind), *PRELOAD)
 
 
-def test_after_sigterm_the_same_ranks_continue_from_the_disk_and_others_are_refused(tmp_path: Path, plain) -> None:
+def test_after_sigterm_the_same_ranks_continue_from_the_disk_and_others_are_refused(tmp_path, monkeypatch, plain):
+    # The record of the unfinished run stays where the job has started.
+    monkeypatch.chdir(tmp_path)
     command, term = [SCRIPT, "zero3"], f"term:{7 * updates_per_step(plain('zero3'))}"
     train_with_faults(tmp_path, term, command, *PRELOAD, code=143)
     terminal = train_with_faults(tmp_path, term, command, *PRELOAD, ranks=1, code=3)

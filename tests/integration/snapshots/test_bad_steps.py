@@ -102,7 +102,9 @@ def test_two_replicas_go_back_after_a_flipped_bit_but_not_in_local_sgd(tmp_path:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", size([], ["ddp", pytest.param("zero2", marks=with_deepspeed.needs_deepspeed)]))
-def test_an_unchanged_script_saves_no_bad_step(tmp_path: Path, kind: str) -> None:
+def test_an_unchanged_script_saves_no_bad_step(tmp_path: Path, monkeypatch, kind: str) -> None:
+    # The record of the unfinished run stays where the job has started.
+    monkeypatch.chdir(tmp_path)
     load_file = pytest.importorskip("safetensors.torch").load_file
     script, preload = (WITH_TRANSFORMERS, PRELOAD) if kind == "ddp" else (with_deepspeed.SCRIPT, with_deepspeed.PRELOAD)
     text = train_with_faults(tmp_path, "none", [PROGRAMS / "with_nan.py", script, kind], *preload, code=3)
