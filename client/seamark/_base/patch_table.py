@@ -116,6 +116,8 @@ PERMANENT = (
           "_auto/hooks/loggers.py", When.AUTO, "Warn a script that reads only one of the run's event files."),
     Patch("optuna.trial.Trial.__init__", "_auto/hooks/loggers.py", When.AUTO,
           "Add the trial's parameters to the run's fingerprint."),
+    Patch("concurrent.futures.thread.ThreadPoolExecutor.submit", "_auto/hooks/pool_tasks.py", When.AUTO,
+          "Name the loop's tasks that a snapshot has not waited for."),
     Patch("transformers.Trainer.train", "_auto/trainers/transformers.py", When.AUTO, "Attach to the trainer."),
     Patch(f"{_LIGHTNING}.Trainer._run pytorch_lightning.Trainer._run", "_auto/trainers/lightning/loop.py", When.AUTO,
           "Attach to the trainer."),

@@ -17,7 +17,7 @@ from seamark._auto.adapters.leaks import escape_leak
 from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
 from seamark._auto.files import spelling
-from seamark._auto.hooks import compiling, loggers
+from seamark._auto.hooks import compiling, loggers, pool_tasks
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import RESUMED, DamagedRecord, Note, TrainingStarted, only, read_events
@@ -75,11 +75,12 @@ def name_protected(what: str) -> None:
 
 
 def packed_files(script: ScriptRun) -> PackedState:
-    """Returns the snapshot entries for the script's files: what a resume needs to continue them, and the time."""
+    """Returns the snapshot entries for the script's files, its unfinished tasks, and the time."""
+    tasks = pool_tasks.unfinished()
     files = script.outputs.at_snapshot()
     compiling.suggest_option(script)
     script.record.catch_up()
-    return entries(**files) | entries(taken_at=time.time())
+    return entries(**files) | entries(taken_at=time.time(), pool_tasks=tasks)
 
 
 class RecordedTraining(TrainerRecord):
@@ -306,6 +307,7 @@ class RecordedTraining(TrainerRecord):
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
         script = self._script
         number = self._event.number
+        pool_tasks.name_lost(saved.get("pool_tasks", ()) if saved else ())
         if not self.is_last_saved:
             script.repeat_steps(saved or {})
             return
