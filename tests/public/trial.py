@@ -26,6 +26,8 @@ DOWNLOADS = ("YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME", "NLTK_DATA")
 """The variables that tell packages where their downloads are."""
 OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?|\d\d-\d\d-\d\d")
 """A date or a time in the name of a file."""
+DATED_FOLDER = re.compile(r"\b\d{8}-\d{6}\b")
+"""The date of an output folder, in the arguments that a trainer logs as text."""
 NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/|_time\.png$")
 """Inputs, plots of durations, and the files of which each start has its own. The points in the last are compared."""
 NOTES = re.compile(r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*", re.MULTILINE)
@@ -99,7 +101,8 @@ def results(records: Path, curves: str, of_others: Collection[str] = ()) -> dict
             found[name] = found.get(name, 0) + 1
             found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", numbers_in(path)).items()}
         elif curves and path.is_dir() and f"{name}/".startswith(f"{curves}/"):
-            found |= {f"{name}: point {number}": point for number, point in enumerate(curves_in(path))}
+            points = ((step, DATED_FOLDER.sub("DATE", text)) for step, text in curves_in(path))
+            found |= {f"{name}: point {number}": point for number, point in enumerate(points)}
     return found | wandb_points(records / "work")
 
 
