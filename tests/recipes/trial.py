@@ -25,7 +25,7 @@ from recipes.trees import comparable, is_named, tree_of, unnamed
 from recipes.wide_data import other_batches
 
 APPENDED = ("csv", "jsonl", "tensorboard")
-OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-\d\b")
+OF_WRITERS = re.compile(r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-(\d\b|\*)")
 """The paths in templates/writers.py.jinja. A note about one of them may be a true warning."""
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"

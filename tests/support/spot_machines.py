@@ -7,6 +7,8 @@ import secrets
 import subprocess
 import sys
 import tempfile
+import threading
+from collections import deque
 from pathlib import Path
 
 import psutil
@@ -43,10 +45,18 @@ def run_under_torchrun(place, *script):
     return (place / "0/terminal").read_text()
 
 
+_given_ports = deque(maxlen=96)
+_choosing_ports = threading.Lock()
+
+
 def job_of_two_hosts():
     """The variables that a scheduler gives to both."""
     job = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_SECRET": secrets.token_hex(32)}
-    return job | {"SEAMARK_PORT": str(consecutive_ports(3)[0])}
+    with _choosing_ports:
+        # The ports of a job in another thread are free too, before it starts and between its runs.
+        ports = [port for port in consecutive_ports(len(_given_ports) + 3) if port not in _given_ports][:3]
+        _given_ports.extend(ports)
+    return job | {"SEAMARK_PORT": str(ports[0])}
 
 
 def as_host(host, job, place):
