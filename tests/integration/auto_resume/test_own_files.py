@@ -246,3 +246,10 @@ def test_a_link_to_a_folder_that_is_renamed_into_place_travels_as_a_link(trial, 
     write(script, "os.makedirs('out', exist_ok=True)", end=f"{save}; {link}")
     assert trial(out := tmp_path / "a", script, variables=travels) == 0, read(out)
     assert stored(tmp_path) == ["moments", "out/0/a.pt", "out/1/a.pt", "out/2/a.pt", "out/last", "result"]
+
+
+def test_a_socket_or_a_pipe_is_not_named_as_a_changed_file(trial, tmp_path, script, travels):
+    make = "socket.socket(socket.AF_UNIX).bind(f'listener-{epoch}'); os.mkfifo(f'pipe-{epoch}')"
+    write(script, "import socket", end=f"{make}; os.system('date > unseen.txt')")
+    assert trial(out := tmp_path / "a", script, variables=travels) == 0, read(out)
+    assert "was not seen to write them: unseen.txt." in read(out)

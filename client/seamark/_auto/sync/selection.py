@@ -271,7 +271,8 @@ class Selection:
                     inner = entry.stat(follow_symlinks=False)
                     has_changed = self._has_changed(entry.path, inner)
                     if not stat.S_ISDIR(inner.st_mode):
-                        if has_changed and not self._is_kept_from_folder(entry.path):
+                        is_storable = stat.S_ISREG(inner.st_mode) or stat.S_ISLNK(inner.st_mode)
+                        if has_changed and is_storable and not self._is_kept_from_folder(entry.path):
                             yield entry.path, inner
                     elif inner.st_dev == status.st_dev and not self.barrier_of(entry.path, is_folder=True):
                         (waiting.appendleft if has_changed else waiting.append)((entry.path, inner))
