@@ -86,6 +86,9 @@ def test_a_stop_leaves_nothing_behind(directory: Path, manner: str) -> None:
             await session.start("stays", path, manner)
             await session.start("leaves", path, manner, "leave")
             pids = [pid for slot in ("stays", "leaves") for pid in await session.family(slot)]
+            # Its children may print before it has exited, and then the stop would end it.
+            left = await session.next_exit()
+            assert (left.slot, left.status) == ("leaves", 0)
             os.kill(pids[0], signal.SIGSTOP)
             began = time.monotonic()
             assert await session.client.stop(grace) == []
@@ -97,7 +100,7 @@ def test_a_stop_leaves_nothing_behind(directory: Path, manner: str) -> None:
                 exited = session.exits.get_nowait()
                 statuses[exited.slot] = exited.status
             ended_by = signal.SIGTERM if manner == "obedient" else signal.SIGKILL
-            assert statuses == {"stays": -ended_by, "leaves": 0}
+            assert statuses == {"stays": -ended_by}
             assert session.closed.empty()
 
     play(scenario())
