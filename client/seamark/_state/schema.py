@@ -149,6 +149,8 @@ class Metadata(TypedDict, total=False):
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
     latest_files: list[str]
     """The newest paths for which the run's record had no room (``_auto/files/series.py``)."""
+    written_again: dict[str, tuple[int, list[int]]]
+    """The stage and checksums of each path that repeated steps have written again (``_auto/files/rotation.py``)."""
     streams: list[str]
     """The open files that a resume can't continue (``_auto/files/writers/streams.py``)."""
     updated_files: dict[str, bytes | None]

@@ -50,9 +50,10 @@ def count_moments(kill_at):
 def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_job=False, rare=False):
     os.setpgid(0, 0)
     os.chdir(directory)
-    os.environ.update({"SEAMARK_MAX_OVERHEAD": "none", "XDG_CACHE_HOME": f"{directory}/../cache", **(variables or {})})
+    os.environ["SEAMARK_MAX_OVERHEAD"] = "auto" if rare else "none"
+    os.environ.update({"XDG_CACHE_HOME": f"{directory}/../cache", **(variables or {})})
     if rare:
-        pacing.CREDIT, os.environ["SEAMARK_MAX_OVERHEAD"] = 0.0, "auto"
+        pacing.CREDIT = 0.0
     for number in (1, 2):
         os.dup2(os.open("terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
     if ends_job:

@@ -16,18 +16,19 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from seamark._auto.files import spelling
-from seamark._auto.files.aside import Aside, discard
+from seamark._auto.files.aside import Aside
 from seamark._auto.files.hiding import HiddenOutputs
 from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
 from seamark._auto.files.logger_steps import LoggerSteps
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.rerun import Rerun
+from seamark._auto.files.rotation import Rotation
 from seamark._auto.files.series import Series
 from seamark._auto.files.versions import FirstReads, Seals
 from seamark._auto.files.write_log import Sighting, WriteLog
 from seamark._auto.files.writers.of_process import Writers
-from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, RunPhase, ScriptPosition, is_loop
+from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY, RERUN, RunPhase, ScriptPosition
 from seamark._auto.record import names
 from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Writing, Wrote, only
 from seamark._auto.record.parent import Parent
@@ -47,8 +48,6 @@ only.
 """
 LONGEST_EXIT = 60.0
 """For how many seconds after its last snapshot a stopped job may still write."""
-REMOVED_LATER = "removed after its loop"
-"""The name of the `Note` with a file that an earlier stage has written and a training loop has removed."""
 
 
 class Outputs:
@@ -107,7 +106,7 @@ class Outputs:
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
         self.skipped_points: list[Callable[[], object]] = []
         """Each logs a point of the repeated setup code, in case the run turns out to have no state."""
-        self._removed_later = [note for note in only(Note, earlier) if note.name == REMOVED_LATER]
+        self._rotation = Rotation(record, earlier, journal, self.written)
         self._removed: set[str] = set()
         self._noted: set[object] = set()
         self._counts = Counter[object]((each.kind, each.is_of_loop) for each in journal.first.values())
@@ -155,6 +154,7 @@ class Outputs:
         self.skipped_points = []
         self.writers.after_earlier_loop()
         self.logs.repeat_steps(saved.get("logs", {}))
+        self._rotation.skip_steps(saved.get("written_again", {}))
         if is_custom_loop:
             self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=True)
 
@@ -167,6 +167,8 @@ class Outputs:
             saved["later_files"] = sorted(map(self._record.portable, later))
         if latest := self.series.latest():
             saved["latest_files"] = latest
+        if self.position.phase in REPLAY:
+            saved["written_again"] = self._rotation.at_snapshot(self.position.stage)
         if self.logger_steps.following:
             saved["logger_steps"] = dict(self.logger_steps.following)
         return saved
@@ -201,7 +203,7 @@ class Outputs:
         self.aside.settle(is_end=False)
         self.aside.step = step
         self.end_replay()
-        self._remove_again(snapshot_at)
+        self._rotation.remove_again(snapshot_at, self.position.stage)
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
         self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
@@ -227,21 +229,6 @@ class Outputs:
             plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
             later = {path for path in plain if later.isdisjoint(ancestors(path))}
         self.hidden.hide((later | carried) - set(self.writers.threads.earlier), markers)
-
-    def _remove_again(self, snapshot_at: float) -> None:
-        """Removes the files that repeated code has just written again, and that the script removed in skipped steps.
-
-        A restart repeats the setup and the end of each earlier loop. Their rotated checkpoints would otherwise stay.
-        """
-        present = self.position.stage
-        for note in self._removed_later:
-            path = self._record.absolute(note.value)
-            stage = self.written.get(path, present)
-            if not is_loop(stage) and path not in self.journal.initial_checkpoints:
-                continue
-            if note.at < snapshot_at and stage < present and not self.journal.is_changed_after(path, stage):
-                with contextlib.suppress(OSError):
-                    discard(path)
 
     def start_over(self, *, is_protected: bool, is_custom_loop: bool) -> None:
         """Resets the logs. Call it when the replay has ended without a state, or in an unprotected loop."""
@@ -479,12 +466,9 @@ class Outputs:
         self.writers.note_emptied(path)
         if len(self._removed) < MOST_PATHS and (is_in_loop or not os.path.isdir(path)):
             self._removed.add(path)
+        self._rotation.before_removal(path, self.position.stage)
         if not is_in_loop:
             return
-        stage = self.position.stage
-        first = self.journal.first.get(path)
-        if self.written.get(path, first.stage if first else stage) < stage:
-            self._record.add(Note(REMOVED_LATER, self._record.portable(path)))
         pattern = names.pattern_of(self._record.portable(path))
         is_noted = pattern in self._noted or pattern in self._removals or len(self._noted) > MOST_PATHS
         if not is_noted and (self.is_own(path) or os.lstat(path).st_size):

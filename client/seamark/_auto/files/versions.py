@@ -37,7 +37,7 @@ class Seals:
         while self._open:
             with contextlib.suppress(OSError):
                 if os.path.isfile(path := self._open.pop()):
-                    self._write(path, size := os.path.getsize(path), _sample(path, size))
+                    self._write(path, size := os.path.getsize(path), sample_of(path, size))
 
     def broken(self, paths: Iterable[str], since: float) -> Iterator[str]:
         """Yields the sealed files whose contents changed after ``since``. Copying to another disk is not a change."""
@@ -46,7 +46,7 @@ class Seals:
                 if os.path.getmtime(path) > since:
                     with open(f"{self._record.places[0]}/{SEALS}", "rb") as file:
                         key, size, sample = SEAL.unpack(os.pread(file.fileno(), SEAL.size, self._slot(path)[1]))
-                    if size and key == self._slot(path)[0] and sample != _sample(path, size):
+                    if size and key == self._slot(path)[0] and sample != sample_of(path, size):
                         yield path
 
     def _slot(self, path: str) -> tuple[int, int]:
@@ -59,7 +59,8 @@ class Seals:
                 os.pwrite(file.fileno(), SEAL.pack(key, size, sample), position)
 
 
-def _sample(path: str, size: int) -> int:
+def sample_of(path: str, size: int) -> int:
+    """Returns a checksum of the first and last bytes of a file of ``size`` bytes."""
     with open(path, "rb") as file:
         count = min(size, SAMPLE)
         return zlib.crc32(file.read(count) + os.pread(file.fileno(), count, size - count))

@@ -404,6 +404,67 @@ def test_a_checkpoint_that_a_later_loop_has_rotated_out_does_not_come_back(trial
     assert tree(out) == tree(plain)
 
 
+REMOVING_SECOND_LOOP = """\
+import itertools, os, shutil, torch
+from parts import build, finish, update
+
+model, optimizer = build()
+for step in itertools.count():
+    update(optimizer, model(torch.randn(4, 4)).square().mean())
+    if step == 6:
+        {save}
+    if step == 11:
+        break
+for step in range(8):
+    if step == 0:
+        {remove}
+    update(optimizer, model(torch.randn(4, 4)).square().mean())
+finish(model, 0)
+"""
+SAVED_AND_REMOVED = {
+    "file": {"save": "torch.save(step, 'warm')", "remove": "os.remove('warm')"},
+    "renamed": {"save": "torch.save(step, 'new'); os.replace('new', 'warm')", "remove": "os.remove('warm')"},
+    "folder": {"save": "os.mkdir('warm'); torch.save(step, 'warm/model.pt')", "remove": "shutil.rmtree('warm')"},
+}
+
+
+def fail_after_writing_again(trial, out):
+    """A kill in the second loop, and one in the first loop's repeated steps, after they have written ``warm``."""
+    script = out.parent / "train.py"
+    assert trial(out, script, kill_at=35, rare=True, variables={"SEAMARK_MAX_OVERHEAD": "0.00001"}) == KILLED
+    assert not (out / "warm").exists()
+    assert trial(out, script, kill_at=15) == KILLED
+    assert (out / "warm").exists()
+
+
+@pytest.mark.parametrize("kind", SAVED_AND_REMOVED)
+def test_a_rotated_checkpoint_does_not_stay_if_the_attempt_that_wrote_it_again_fails(trial, tmp_path, script, kind):
+    script.write_text(REMOVING_SECOND_LOOP.format(**SAVED_AND_REMOVED[kind]))
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    fail_after_writing_again(trial, out := tmp_path / "out")
+    assert trial(out, script, ends_job=True) == 0
+    assert trial(out := out.rename(tmp_path / "moved"), script) == 0, read(out)
+    assert tree(out) == tree(plain), read(out)
+
+
+def test_a_file_that_a_program_makes_anew_between_two_loops_stays(trial, tmp_path, script):
+    text = REMOVING_SECOND_LOOP.format(save="pass", remove="pass")
+    text = text.replace("        break\n", "        torch.save(step, 'warm')\n        break\n")
+    anew = "os.remove('warm'); os.system('date > warm')"
+    script.write_text(text.replace("for step in range", f"{anew}\nfor step in range"))
+    assert [trial(tmp_path, script, kill_at=35), trial(tmp_path, script)] == [KILLED, 0], read(tmp_path)
+    assert (tmp_path / "warm").exists()
+
+
+def test_a_users_file_in_the_place_of_a_rotated_checkpoint_stays(trial, tmp_path, script):
+    script.write_text(REMOVING_SECOND_LOOP.format(**SAVED_AND_REMOVED["file"]))
+    fail_after_writing_again(trial, out := tmp_path / "out")
+    (out / "warm").write_text("mine")
+    assert trial(out, script) == 0, read(out)
+    assert read(out, "warm") == "mine"
+    assert "warm stays, although the script has removed it" in read(out)
+
+
 def test_a_timer_runs_on_through_two_loops(trial, tmp_path, script):
     """The timer is older than any process once the first loop has restored it, and must still count as one."""
     set_up = "import time\ntimer = {'start': time.monotonic(), 'elapsed': 0.0}\n"
