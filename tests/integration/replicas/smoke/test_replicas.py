@@ -89,6 +89,8 @@ class Pair:
 def pair(served: seamarkd.lighthouse.Served, **options: Any) -> Iterator[Pair]:
     made = Pair(served, **options)
     try:
+        # A quorum does not wait for a group whose first heartbeat is still on its way.
+        wait_for("both heartbeats", lambda: sum(len(group.members) for group in status(served).groups) == 2)
         yield made
     finally:
         made.close()
