@@ -67,7 +67,7 @@ class Rotation:
         for note in self._removals:
             path = self._record.absolute(note.value)
             if path in self._removed:
-                # If it exists, the script has made it anew, perhaps with a program that no hook sees.
+                # The script may have recreated the path since, with an external program that no hook sees.
                 continue
             stage, checksums = self._of_skipped_steps.get(note.value, (present, []))
             stage = self._written.get(path, stage)

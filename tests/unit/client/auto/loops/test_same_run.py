@@ -447,11 +447,11 @@ def test_a_rotated_checkpoint_does_not_stay_if_the_attempt_that_wrote_it_again_f
     assert tree(out) == tree(plain), read(out)
 
 
-def test_a_file_that_a_program_makes_anew_between_two_loops_stays(trial, tmp_path, script):
+def test_a_file_that_a_program_recreates_between_two_loops_stays(trial, tmp_path, script):
     text = REMOVING_SECOND_LOOP.format(save="pass", remove="pass")
     text = text.replace("        break\n", "        torch.save(step, 'warm')\n        break\n")
-    anew = "os.remove('warm'); os.system('date > warm')"
-    script.write_text(text.replace("for step in range", f"{anew}\nfor step in range"))
+    recreate = "os.remove('warm'); os.system('date > warm')"
+    script.write_text(text.replace("for step in range", f"{recreate}\nfor step in range"))
     assert [trial(tmp_path, script, kill_at=35), trial(tmp_path, script)] == [KILLED, 0], read(tmp_path)
     assert (tmp_path / "warm").exists()
 
