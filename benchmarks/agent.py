@@ -26,7 +26,7 @@ from daemons import MEBI, environment, started
 from harness.command import BenchmarkRun, json_option, work_directory
 from harness.processes import SystemFailed
 from harness.systems import TRAINING
-from seamark.protocol.messages import CoordinatorStatus
+from seamark._protocol.messages import CoordinatorStatus
 from seamarkd.remote.client import ask_one
 
 WORKERS = (8, 64)

@@ -24,7 +24,7 @@ import psutil
 from rich.table import Table
 
 from harness.command import BenchmarkRun, json_option, work_directory
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.remote.client import ask_one
 
 SETTLED = 1.0

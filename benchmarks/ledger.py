@@ -40,8 +40,8 @@ from harness import peers
 from harness.command import BenchmarkRun, json_option, peer_env_option, work_directory
 from harness.summary import Summary, duration
 from ledgers.agents import DATASET, JOB, Cluster, Consumer
-from seamark.protocol.messages import CompleteShard, CoordinatorStatus, Dataset, LeaseShard, OpenShards, ShardAnswer
-from seamark.runtime_config import RuntimeConfig
+from seamark._protocol.messages import CompleteShard, CoordinatorStatus, Dataset, LeaseShard, OpenShards, ShardAnswer
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState

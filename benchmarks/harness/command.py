@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import click
 from rich.console import Console, RenderableType
@@ -19,7 +19,6 @@ from harness.processes import become_subreaper, end_descendants, interrupt_once
 from harness.run_directory import remove_run_directories
 
 INTERRUPTED = 130
-F = TypeVar("F", bound=Callable[..., Any])
 
 json_option = click.option(
     "--json", "json_path", type=click.Path(dir_okay=False, path_type=Path), help="Write a result file."
@@ -36,7 +35,7 @@ deadline_option = click.option(
 )
 
 
-def peer_env_option(package: str) -> Callable[[F], F]:
+def peer_env_option[F: Callable[..., Any]](package: str) -> Callable[[F], F]:
     """Where the environment of this peer is."""
     return click.option(
         "--peer-env",
@@ -48,7 +47,9 @@ def peer_env_option(package: str) -> Callable[[F], F]:
     )
 
 
-def names_option(name: str, parameter: str, known: tuple[str, ...], meaning: str) -> Callable[[F], F]:
+def names_option[F: Callable[..., Any]](
+    name: str, parameter: str, known: tuple[str, ...], meaning: str
+) -> Callable[[F], F]:
     """A choice of some of these names, by commas; all of them by default."""
 
     def parse(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[str, ...]:

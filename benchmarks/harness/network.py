@@ -18,9 +18,8 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
-T = TypeVar("T")
 CLONE_NEWNET = 0x40000000
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
@@ -50,7 +49,7 @@ class Host:
     def prefix(self) -> tuple[str, ...]:
         return ("nsenter", f"--net=/proc/{os.getpid()}/fd/{self.namespace}")
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Calls it in a thread on this host: the sockets that it makes, also in threads of its own, are this host's."""
 
         def there() -> T:
@@ -192,7 +191,7 @@ def _make_host(address: str) -> Host:
     return _in_a_thread(make)
 
 
-def _in_a_thread(work: Callable[[], T]) -> T:
+def _in_a_thread[T](work: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from harness.peers import Peer
 from harness.ports import free_port
@@ -37,8 +37,8 @@ from harness.provenance import REPOSITORY
 from harness.restarts import MISSES_BEFORE_GIVING_UP
 from harness.run_directory import make_run_directory
 from harness.systems import MAX_RESTARTS, TRAINING
-from seamark.listener import FailureListener
-from seamark.protocol.messages import FailureEvent
+from seamark._listener.listener import FailureListener
+from seamark._protocol.messages import FailureEvent
 
 REPLICAS = 3
 START_DEADLINE = 120.0
@@ -47,7 +47,6 @@ SETTLE = (0.1, 0.4)
 """Seconds that all train together before the next kill: many steps, so that it falls anywhere in one."""
 POLL = 0.01
 
-T = TypeVar("T")
 Line = dict[str, Any]
 
 
@@ -471,7 +470,7 @@ class Measurement:
         phases["reduced"], phases["commit"] = commit["reduced"] - at, commit["at"] - at
         return phases, failures[0].failure.detector if failures else ""
 
-    def _wait_for(self, condition: Callable[[], T | None], deadline: float) -> T:
+    def _wait_for[T](self, condition: Callable[[], T | None], deadline: float) -> T:
         until = time.monotonic() + deadline
         while True:
             self._reports.read()

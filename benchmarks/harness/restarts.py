@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from harness.processes import Job, SystemFailed
 from harness.reports import ContradictoryReports, Report, Reports
@@ -26,8 +26,6 @@ SETTLE = {"exception": (0.05, 0.2), "kill": (0.6, 1.0)}
 """Seconds between a complete restart and the next fault, drawn each time. So a killed rank has trained before."""
 POLL = 0.01
 MISSES_BEFORE_GIVING_UP = 5
-
-T = TypeVar("T")
 
 
 class RecoveryMissed(Exception):
@@ -165,7 +163,7 @@ class TrainingJob:
         after = self._attempt
         return self._wait_for(lambda: self._reports.complete_attempt(world_size, after, since), deadline)
 
-    def _wait_for(self, condition: Callable[[], T | None], deadline: float) -> T:
+    def _wait_for[T](self, condition: Callable[[], T | None], deadline: float) -> T:
         until = time.monotonic() + deadline
         while True:
             self._reports.read()

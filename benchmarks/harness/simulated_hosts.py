@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from seamark.protocol import messages as m
+from seamark._protocol import messages as m
 from seamarkd.common.effects import Publish, Send
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.core import Coordinator

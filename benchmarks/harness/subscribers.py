@@ -13,9 +13,9 @@ import time
 from contextlib import ExitStack
 from typing import Any
 
-from seamark.listener import FailureListener
-from seamark.listening import Delivery
-from seamark.protocol.messages import FailureEvent
+from seamark._listener.listener import FailureListener
+from seamark._listener.tracker import Delivery
+from seamark._protocol.messages import FailureEvent
 
 CONNECTING = 30.0
 

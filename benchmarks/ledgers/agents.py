@@ -13,7 +13,7 @@ from typing import Any
 import zmq
 from msgspec import Struct
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     Beat,
     BeatAnswer,
@@ -37,7 +37,7 @@ from seamark.protocol.messages import (
     Welcome,
     WorkerStarted,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd.runtime.channel import Channel
 
 JOB, DATASET = "bench", "samples"

@@ -29,8 +29,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from lighthouses import zmtp
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     ANSWER_EVERY,
     Acknowledged,
     Beat,

@@ -15,8 +15,8 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     BeatAnswer,
     Message,
     QuorumReset,
@@ -26,7 +26,7 @@ from seamark.protocol.messages import (
     ReplicaJoin,
     ReplicaQuorum,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 
 PATIENCE = 30_000  # milliseconds
 

@@ -26,9 +26,9 @@ from harness.children import environment, last_words
 from harness.peers import Peer
 from harness.ports import free_port
 from harness.processes import SystemFailed
-from seamark.protocol.codec import encode
-from seamark.protocol.messages import StatusRequest
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.codec import encode
+from seamark._protocol.messages import StatusRequest
+from seamark._protocol.sockets import make_socket
 
 START_DEADLINE = 60.0
 STOP_DEADLINE = 5.0

@@ -22,8 +22,8 @@ import zmq
 
 from harness.ports import address_without_answer
 from lighthouses.seamark_beats import cpu_seconds, say
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     REPLICAS,
     Acknowledged,
     Beat,
@@ -43,7 +43,7 @@ from seamark.protocol.messages import (
     StoreAddress,
     Welcome,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd.lighthouse.nodes import BEAT_INTERVAL
 from seamarkd.lighthouse.shell import topic
 

@@ -8,7 +8,7 @@ from typing import Any
 from replica_loop import Probe, Training
 
 import seamark
-from seamark.replicas.process_group import ReconfigurableGroup
+from seamark._replicas.process_group import ReconfigurableGroup
 
 
 class TimedGroup(ReconfigurableGroup):

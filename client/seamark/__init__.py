@@ -27,9 +27,8 @@ Start that script with ``seamark run --standalone --nproc-per-node 4 train.py`` 
 
 Public are the names of this package, and these modules: autorestart, checkpoints, fault_tolerance, inprocess (with the
 modules that it exports), integrations.accelerate, integrations.lightning, integrations.torchtitan,
-integrations.transformers, and torchft (with its modules). The modules that define exported names also keep their paths:
-listener, live.live, manager, preemption, runtime_config, sections, shard_dataset and sharding. All other modules are
-internal, and may change with any release.
+integrations.transformers, live.live, manager, and torchft (with its modules).
+All other modules are internal, and may change with any release.
 
 ``seamark.__version__`` is the release.
 
@@ -47,61 +46,65 @@ if TYPE_CHECKING:
     from seamark import checkpoints as checkpoints
     from seamark._base.exceptions import RestartAbort as RestartAbort
     from seamark._base.exceptions import RestartError as RestartError
-    from seamark.failures.exceptions import map_failure as map_failure
+    from seamark._failures.exceptions import map_failure as map_failure
+    from seamark._listener.listener import FailureListener as FailureListener
+    from seamark._listener.tracker import EventsLost as EventsLost
+    from seamark._runtime_config import RuntimeConfig as RuntimeConfig
+    from seamark._shards.collecting import ResultBatch as ResultBatch
+    from seamark._shards.collecting import batches as batches
+    from seamark._shards.dataset import ShardBatch as ShardBatch
+    from seamark._shards.dataset import ShardDataset as ShardDataset
+    from seamark._shards.failure_reports import report_failure as report_failure
+    from seamark._shards.leases import HostLeaves as HostLeaves
+    from seamark._shards.opening import shards as shards
+    from seamark._shards.requests import ShardError as ShardError
+    from seamark._shards.result_files import ResultsError as ResultsError
+    from seamark._shards.results import Results as Results
+    from seamark._shards.results import results as results
+    from seamark._shards.shard import Batch as Batch
+    from seamark._shards.shard import Shard as Shard
+    from seamark._tracking.tracked import Tracked as Tracked
+    from seamark._tracking.tracked import track as track
+    from seamark._worker.activity.sections import section as section
+    from seamark._worker.stops.preemption import on_preemption as on_preemption
+    from seamark._worker.stops.preemption import preempted as preempted
     from seamark.inprocess.state import State as State
     from seamark.inprocess.unwrapped import unwrapped as unwrapped
     from seamark.inprocess.wrapper import CallWrapper as CallWrapper
     from seamark.inprocess.wrapper import Wrapper as Wrapper
-    from seamark.listener import FailureListener as FailureListener
-    from seamark.listening import EventsLost as EventsLost
     from seamark.manager import Manager as Manager
-    from seamark.preemption import on_preemption as on_preemption
-    from seamark.preemption import preempted as preempted
-    from seamark.runtime_config import RuntimeConfig as RuntimeConfig
-    from seamark.sections import section as section
-    from seamark.shard_dataset import ShardBatch as ShardBatch
-    from seamark.shard_dataset import ShardDataset as ShardDataset
-    from seamark.sharded.collecting import ResultBatch as ResultBatch
-    from seamark.sharded.collecting import batches as batches
-    from seamark.sharded.result_files import ResultsError as ResultsError
-    from seamark.sharded.results import Results as Results
-    from seamark.sharded.results import results as results
-    from seamark.sharding import Shard as Shard
-    from seamark.sharding import ShardError as ShardError
-    from seamark.sharding import report_failure as report_failure
-    from seamark.sharding import shards as shards
-    from seamark.tracking.tracked import Tracked as Tracked
-    from seamark.tracking.tracked import track as track
 
     __version__: str
 
 _HOMES = {
+    "Batch": "seamark._shards.shard",
     "CallWrapper": "seamark.inprocess.wrapper",
+    "HostLeaves": "seamark._shards.leases",
     "Manager": "seamark.manager",
-    "EventsLost": "seamark.listening",
-    "FailureListener": "seamark.listener",
+    "EventsLost": "seamark._listener.tracker",
+    "FailureListener": "seamark._listener.listener",
     "RestartAbort": "seamark._base.exceptions",
     "RestartError": "seamark._base.exceptions",
-    "ResultBatch": "seamark.sharded.collecting",
-    "Results": "seamark.sharded.results",
-    "ResultsError": "seamark.sharded.result_files",
-    "RuntimeConfig": "seamark.runtime_config",
-    "Shard": "seamark.sharding",
-    "ShardBatch": "seamark.shard_dataset",
-    "ShardDataset": "seamark.shard_dataset",
-    "ShardError": "seamark.sharding",
+    "ResultBatch": "seamark._shards.collecting",
+    "Results": "seamark._shards.results",
+    "ResultsError": "seamark._shards.result_files",
+    "RuntimeConfig": "seamark._runtime_config",
+    "Shard": "seamark._shards.shard",
+    "ShardBatch": "seamark._shards.dataset",
+    "ShardDataset": "seamark._shards.dataset",
+    "ShardError": "seamark._shards.requests",
     "State": "seamark.inprocess.state",
-    "Tracked": "seamark.tracking.tracked",
+    "Tracked": "seamark._tracking.tracked",
     "Wrapper": "seamark.inprocess.wrapper",
-    "batches": "seamark.sharded.collecting",
-    "map_failure": "seamark.failures.exceptions",
-    "on_preemption": "seamark.preemption",
-    "preempted": "seamark.preemption",
-    "report_failure": "seamark.sharding",
-    "results": "seamark.sharded.results",
-    "section": "seamark.sections",
-    "shards": "seamark.sharding",
-    "track": "seamark.tracking.tracked",
+    "batches": "seamark._shards.collecting",
+    "map_failure": "seamark._failures.exceptions",
+    "on_preemption": "seamark._worker.stops.preemption",
+    "preempted": "seamark._worker.stops.preemption",
+    "report_failure": "seamark._shards.failure_reports",
+    "results": "seamark._shards.results",
+    "section": "seamark._worker.activity.sections",
+    "shards": "seamark._shards.opening",
+    "track": "seamark._tracking.tracked",
     "unwrapped": "seamark.inprocess.unwrapped",
 }
 __all__ = [*_HOMES, "checkpoints"]
@@ -112,12 +115,12 @@ if "SEAMARK_SOURCE_LOG" in os.environ and "seamark_keeper" not in sys.modules:
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("autorestart", "checkpoints", "inprocess", "preemption", "torchft"):
+    if name in ("autorestart", "checkpoints", "inprocess", "torchft"):
         return importlib.import_module(f"seamark.{name}")
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
     if name == "__version__":
-        return importlib.import_module("seamark.protocol.releases").VERSION
+        return importlib.import_module("seamark._protocol.releases").VERSION
     raise AttributeError(f"module 'seamark' has no attribute {name!r}")
 
 

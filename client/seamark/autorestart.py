@@ -18,9 +18,9 @@ from seamark._base import environment as names
 from seamark._base.container_init import fork_below_init
 from seamark._base.job_settings import INSECURE
 from seamark._base.system_calls import why_unsupported
-from seamark.monitor.backoff import Lives
-from seamark.monitor.launch import LaunchedRank, MonitorError
-from seamark.monitor.monitor import Monitor
+from seamark._monitor.backoff import Lives
+from seamark._monitor.launch import LaunchedRank, MonitorError
+from seamark._monitor.monitor import Monitor
 
 __all__ = ["Lives", "fork_and_monitor"]
 

@@ -25,10 +25,10 @@ another process is writing, also on another host if the file system supports tha
 
 from __future__ import annotations
 
-from seamark.checkpointing.marks import CheckpointError
-from seamark.checkpointing.reading import Checkpoint, latest, list_valid, load, verify
-from seamark.checkpointing.saving import save
-from seamark.checkpointing.tidying import clean, prepare
+from seamark._checkpoint_files.marks import CheckpointError
+from seamark._checkpoint_files.reading import Checkpoint, latest, list_valid, load, verify
+from seamark._checkpoint_files.saving import save
+from seamark._checkpoint_files.tidying import clean, prepare
 
 __all__ = ["Checkpoint", "CheckpointError", "clean", "latest", "list_valid", "load", "prepare", "save", "verify"]
 

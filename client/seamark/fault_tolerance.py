@@ -19,6 +19,7 @@ from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.ignored_arguments import ignore
 from seamark._worker.activity.canaries import worker_page
 from seamark._worker.activity.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.activity.sections import section
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.hangs.calculated_timeouts import (
     FIRST,
@@ -33,7 +34,6 @@ from seamark._worker.hangs.calculated_timeouts import (
     timeouts_for,
     to_checkpoint,
 )
-from seamark.sections import section
 
 FIRST_HEARTBEAT = 3_600.0
 """The default timeout for the first heartbeat, in seconds."""

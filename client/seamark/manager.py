@@ -34,8 +34,8 @@ import zmq
 from msgspec import Struct
 
 from seamark._base.environment import ADDRESS, INCARNATION
-from seamark.protocol.interfaces import interface_towards, is_loopback, own_address, torch_sockets
-from seamark.protocol.messages import (
+from seamark._protocol.interfaces import interface_towards, is_loopback, own_address, torch_sockets
+from seamark._protocol.messages import (
     CommitDecision,
     CommitVote,
     FailureEvent,
@@ -43,19 +43,19 @@ from seamark.protocol.messages import (
     RankQuorum,
     Replica,
 )
-from seamark.replicas import options
-from seamark.replicas.agent_link import introduce
-from seamark.replicas.collectives import Collectives
-from seamark.replicas.gpu import finish_kernels
-from seamark.replicas.group_store import GroupStore, lighthouse_of, own_address_towards
-from seamark.replicas.healing import HealingError, StateServer
-from seamark.replicas.manager_rules import ManagerSettings
-from seamark.replicas.manager_thread import LOCAL, ManagerThread
-from seamark.replicas.plan import HealingPlan, Mode, compute_plan, next_commit, participation
-from seamark.replicas.process_group import ReconfigurableGroup
-from seamark.replicas.rank import CLOSED, ManagerError, QuorumTimeout, RankSession
-from seamark.replicas.sharded_state import with_meshes, without_meshes
-from seamark.replicas.state_source import StateSource
+from seamark._replicas import options
+from seamark._replicas.agent_link import introduce
+from seamark._replicas.collectives import Collectives
+from seamark._replicas.gpu import finish_kernels
+from seamark._replicas.group_store import GroupStore, lighthouse_of, own_address_towards
+from seamark._replicas.healing import HealingError, StateServer
+from seamark._replicas.manager_rules import ManagerSettings
+from seamark._replicas.manager_thread import LOCAL, ManagerThread
+from seamark._replicas.plan import HealingPlan, Mode, compute_plan, next_commit, participation
+from seamark._replicas.process_group import ReconfigurableGroup
+from seamark._replicas.rank import CLOSED, ManagerError, QuorumTimeout, RankSession
+from seamark._replicas.sharded_state import with_meshes, without_meshes
+from seamark._replicas.state_source import StateSource
 
 __all__ = ["CommitFailures", "HealingError", "ManagedWork", "Manager", "ManagerError", "Quorum", "QuorumTimeout"]
 

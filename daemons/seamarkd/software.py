@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.releases import VERSION
+from seamark._protocol.releases import VERSION
 from seamarkd.revision import revision
 
 _commit = revision()

@@ -27,10 +27,10 @@ from msgspec import Struct
 from seamark._base.disk_space import NO_ROOM
 from seamark._base.job_settings import PORT
 from seamark._base.system_calls import why_unsupported
-from seamark.protocol import keys
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import JobSpec
-from seamark.protocol.sockets import IPC_PATH_LIMIT
+from seamark._protocol import keys
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import JobSpec
+from seamark._protocol.sockets import IPC_PATH_LIMIT
 from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from seamark.protocol.default_addresses import listens
+from seamark._protocol.default_addresses import listens
 
 ADDRESS_FILE = "coordinator.address"
 """The file with the coordinator's address, in the job's directory. It is removed when the job ends."""

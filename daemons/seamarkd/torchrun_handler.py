@@ -72,7 +72,7 @@ def lighthouse_variables() -> dict[str, str]:
         RuntimeError: the lighthouse does not answer.
     """
     from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
-    from seamark.protocol.messages import LighthouseStatus
+    from seamark._protocol.messages import LighthouseStatus
     from seamarkd.config.addresses import connectable
     from seamarkd.config.loading import load
     from seamarkd.remote.client import ask_one

@@ -23,7 +23,7 @@ with open(os.path.join(os.path.dirname(__file__), "ahead"), "a") as file:
     print("transformers.trainer" in sys.modules, file=file)
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from seamark.preemption import has_sigterm
+from seamark._worker.stops.preemption import has_sigterm
 
 def wait_for_the_move(*_):
     while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and os.path.exists("rank_0.jsonl") and not has_sigterm():

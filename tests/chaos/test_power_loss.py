@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from harness.network import Network, NoNamespaces
-from seamark.sharded.result_files import records
+from seamark._shards.result_files import records
 from support.checkout import PROGRAMS, ROOT
 from support.machines import Machine, Machines, can_have_machines, wait
 from support.proofs import SEED, size

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from seamark.protocol.messages import TYPES
+from seamark._protocol.messages import TYPES
 
 RELEASED = json.loads(Path(__file__).with_name("message_limits.json").read_text())
 KINDS = {kind.__name__: kind for kind in TYPES.values()}

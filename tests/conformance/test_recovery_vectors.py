@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol.messages import Replica
-from seamark.replicas import plan as module
-from seamark.replicas.plan import HealingPlan, Mode, compute_plan, participation
+from seamark._protocol.messages import Replica
+from seamark._replicas import plan as module
+from seamark._replicas.plan import HealingPlan, Mode, compute_plan, participation
 
 VECTORS = json.loads((Path(__file__).parent / "recovery_vectors.json").read_text())
 
@@ -127,5 +127,5 @@ def test_participation(
 
 
 def test_the_plan_needs_neither_torch_nor_zmq() -> None:
-    program = "import sys, seamark.replicas.plan; sys.exit(len({'torch', 'zmq', 'numpy'} & set(sys.modules)))"
+    program = "import sys, seamark._replicas.plan; sys.exit(len({'torch', 'zmq', 'numpy'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", program], timeout=60).returncode == 0

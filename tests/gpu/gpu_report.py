@@ -19,7 +19,7 @@ from xml.etree import ElementTree
 
 import torch
 
-from seamark.protocol.messages import Cause
+from seamark._protocol.messages import Cause
 from seamarkd.common.timeline import segments, total
 from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.revision import revision

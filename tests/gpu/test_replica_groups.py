@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from seamark.replicas.gpu import finish_kernels
+from seamark._replicas.gpu import finish_kernels
 from seamark.torchft import ProcessGroupNCCL
 from support.proofs import size
 from support.replica_training import train_through_kills

@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Any
 
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ask

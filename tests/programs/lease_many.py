@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 import seamark
-from seamark.sharding import Shard
+from seamark._shards.shard import Shard
 
 POLL = 0.005
 

@@ -10,8 +10,8 @@ import typing
 
 import msgspec
 
-from seamark.protocol import messages
-from seamark.protocol.messages import TYPES
+from seamark._protocol import messages
+from seamark._protocol.messages import TYPES
 
 
 def shapes() -> dict[str, dict[str, typing.Any]]:

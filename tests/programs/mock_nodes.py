@@ -14,7 +14,7 @@ from typing import Any
 
 import zmq
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Beat,
     BeatAnswer,
     DrainNode,
@@ -33,7 +33,7 @@ from seamark.protocol.messages import (
     WorkersStopped,
     WorkerStarted,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd.runtime.channel import Channel
 
 BEAT = 0.5

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader
 
 import seamark
-from seamark.sharding import HostLeaves
+from seamark._shards.leases import HostLeaves
 
 
 class Bad(Exception):

@@ -25,7 +25,7 @@ import torch.distributed as dist
 import seamark
 
 STEPS, EVERY, PAUSES = 40, 10, (15, 25)
-IS_CHANGED = "import seamark.runtime_config as module; print(hasattr(module, 'CHANGED'))"
+IS_CHANGED = "import seamark._runtime_config as module; print(hasattr(module, 'CHANGED'))"
 
 
 def gradient(weights: torch.Tensor, step: int, rank: int) -> torch.Tensor:

@@ -31,7 +31,7 @@ import psutil
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from seamark import preemption
+from seamark._worker.stops import preemption
 
 OUT, FAULTS = Path(sys.argv[1]).absolute(), [fault.split(":") for fault in sys.argv[2].split(",") if fault != "none"]
 RANK, RANKS, PID = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1")), os.getpid()

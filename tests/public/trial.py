@@ -16,8 +16,8 @@ from public.in_use import Colleague
 from public.trainings import TWO_RANKS, Training
 from public.wandb_curves import wandb_points
 from recipes.full_host import ROOM
-from seamark.verifying.digests import digests_of
-from seamark.verifying.output_files import contents_of
+from seamark._verifying.digests import digests_of
+from seamark._verifying.output_files import contents_of
 from support.curves import curves_in
 
 STOPPED, LONGEST_RUN = 143, 900

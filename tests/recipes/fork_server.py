@@ -60,8 +60,8 @@ def run_rank(rank, resumes):
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
     sys.argv, around = ["../train.py"], contextlib.nullcontext()
     if resumes:
+        from seamark._auto.install import fork_server as hooks
         from seamark.integrations import auto_resume
-        from seamark.integrations.own_loops import hooks
 
         logging.getLogger("seamark").addHandler(handler := logging.StreamHandler())
         handler.setFormatter(logging.Formatter("note: %(message)s"))
@@ -104,7 +104,7 @@ def run_ranks(ranks, resumes, timeout):
 
 
 def run_job(ranks, timeout):
-    import seamark.tracking.tracked  # noqa: F401 - as a keeper does
+    import seamark._tracking.tracked  # noqa: F401 - as a keeper does
     from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
     from seamark._base.system_calls import memfd_create
     from seamark._storage.last_save import save_all

@@ -142,7 +142,7 @@ def _mock_disk():
 
 
 def _kill_write():
-    from seamark import preemption
+    from seamark._worker.stops import preemption
 
     if not preemption.has_sigterm() and _take("kills-write"):
         _append("killed-writes", "kill\n")
@@ -179,7 +179,7 @@ def fail(number, kind, *, rank, visit):
         os.kill(os.getpid(), signal.SIGSTOP)
     if kind == "exception":
         raise RuntimeError(f"the planned failure {number}")
-    from seamark import preemption
+    from seamark._worker.stops import preemption
     from seamark._worker.stops.script_handlers import stop_request
 
     os.mknod(RECORDS / "sigterm")

@@ -22,7 +22,7 @@ from worlds.power_cut import Create, Event, Note, Rename, Sync, SyncDirectory, W
 from worlds.recorder import Recorder, library, recording
 
 from seamark._base.files import UNFINISHED
-from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
+from seamark._protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState

@@ -13,8 +13,8 @@ import pytest
 from rich.console import Console
 from worlds.cluster import JOB, Cluster
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import ALL_RESTARTED, CONTINUED_WITHOUT, ENDED_THE_JOB, REPAIRED, REPLACED, RESTARTS
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import ALL_RESTARTED, CONTINUED_WITHOUT, ENDED_THE_JOB, REPAIRED, REPLACED, RESTARTS
 from seamarkd.cli.run.job_end import exit_code
 from seamarkd.cli.run.progress import Recoveries, progress_line, result_line
 from seamarkd.cli.show import status_tables

@@ -11,7 +11,7 @@ import random
 import pytest
 from worlds.cluster import JOB, Cluster, Host
 
-from seamark.protocol.messages import Complete, Join, StopJob
+from seamark._protocol.messages import Complete, Join, StopJob
 from seamarkd.common.effects import Effect
 from seamarkd.coordinator.model.training.accounting import is_fault
 from seamarkd.lighthouse.group import Group

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 from worlds.replica_world import HEARTBEAT_TIMEOUT, Replicas
 
-from seamark.protocol.messages import ReplicaBeat, Snapshot
-from seamark.replicas.plan import compute_plan
+from seamark._protocol.messages import ReplicaBeat, Snapshot
+from seamark._replicas.plan import compute_plan
 from seamarkd.common.effects import Effect
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.events import EventLog
@@ -137,7 +137,7 @@ def test_the_model_finds_two_states_at_one_step(monkeypatch: pytest.MonkeyPatch)
 
 def test_the_model_finds_a_loss_that_is_told_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A listener that knows no identity, as one that trusts the numbers of each lighthouse."""
-    monkeypatch.setattr("seamark.listening.tracker.SEEN_KEPT", 0)
+    monkeypatch.setattr("seamark._listener.tracker.SEEN_KEPT", 0)
     with pytest.raises(AssertionError, match="is told 2 times"):
         check_all(MANY)
 
@@ -152,7 +152,7 @@ def test_the_model_finds_a_loss_that_is_never_told(monkeypatch: pytest.MonkeyPat
 def test_the_model_finds_stranded_waiters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Participants that are cleared and not told, and repeat nothing, as torchft's."""
     monkeypatch.setattr(ReplicaRequests, "reset", lambda requests, _: requests.joins.clear() or [])
-    monkeypatch.setattr("seamark.replicas.manager_rules.RESEND_INTERVAL", 1e9)
+    monkeypatch.setattr("seamark._replicas.manager_rules.RESEND_INTERVAL", 1e9)
     with pytest.raises(AssertionError, match="not all are in one quorum"):
         check_all(MANY)
 

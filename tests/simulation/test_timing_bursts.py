@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from seamark._protocol.messages import Slot, StepTime
 from seamark._worker.activity import compute_time
 from seamark._worker.activity.compute_time import BURST, CALM_INTERVAL, ComputeTimer
-from seamark.protocol.messages import Slot, StepTime
 from seamarkd.coordinator.model.training.pace import JobPace
 
 RANKS = 3

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from typing import TypeVar
 
 import msgspec
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     JobSpec,
     Message,
     Roster,
@@ -25,7 +24,6 @@ from seamarkd.agent.rules.effects import (
 from seamarkd.agent.rules.state import ProcessId
 from support.job_specs import job_spec
 
-T = TypeVar("T", bound=Message)
 NOW = 10.0
 STORE = StoreAddress("127.0.0.1", 20002, "store-0")
 
@@ -61,13 +59,13 @@ class Bench:
         return self.agent.workers.exited(NOW, "job", incarnation, status, NOW, "/log", ["tail"])
 
 
-def to_lighthouse(effects: list[Effect], kind: type[T]) -> list[T]:
+def to_lighthouse[T: Message](effects: list[Effect], kind: type[T]) -> list[T]:
     return [
         effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
     ]
 
 
-def to_coordinator(effects: list[Effect], kind: type[T]) -> list[T]:
+def to_coordinator[T: Message](effects: list[Effect], kind: type[T]) -> list[T]:
     return [
         effect.message for effect in effects if isinstance(effect, ToCoordinator) and isinstance(effect.message, kind)
     ]

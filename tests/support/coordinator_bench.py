@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     Acknowledged,
     Cause,
@@ -30,7 +30,6 @@ from seamarkd.coordinator.model.jobs.record import record
 from seamarkd.coordinator.shards.resume import PreviousRun
 from support.job_specs import NO_HOST_WAIT, job_spec
 
-T = TypeVar("T", bound=Message)
 STORE = StoreAddress("127.0.0.1", 20002, "s0")
 WORLD = 2
 
@@ -71,7 +70,7 @@ class Bench:
     def submit(self) -> list[Effect]:
         return self.send(SubmitJob(1, self.spec, "once"), b"operator")
 
-    def told(self, kind: type[T], effects: list[Effect] | None = None) -> list[T]:
+    def told[T: Message](self, kind: type[T], effects: list[Effect] | None = None) -> list[T]:
         said = self.said if effects is None else effects
         return [effect.message for effect in said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
@@ -136,7 +135,7 @@ def restarted(bench: Bench) -> Bench:
     return bench
 
 
-def to_the_lighthouse(effects: list[Effect], kind: type[T]) -> list[T]:
+def to_the_lighthouse[T: Message](effects: list[Effect], kind: type[T]) -> list[T]:
     return [
         effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
     ]

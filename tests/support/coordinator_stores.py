@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, closing
 from itertools import count
 from pathlib import Path
-from typing import TypeAlias
 
 import pytest
 
@@ -14,7 +13,7 @@ from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.runtime.leadership import TABLES
 
-OpenStore: TypeAlias = Callable[[], AbstractContextManager[Store]]
+type OpenStore = Callable[[], AbstractContextManager[Store]]
 """Opens the store of this test, as the next coordinator does."""
 LEAD = f"""{TABLES};
 INSERT INTO leaders VALUES ('coordinator', 'test', %s, clock_timestamp() + interval '1 hour')

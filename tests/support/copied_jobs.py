@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Roster, Slot, StoreAddress
+from seamark._protocol.messages import Roster, Slot, StoreAddress
 from seamarkd.coordinator.model.jobs.parts import State
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from support.job_specs import job_spec

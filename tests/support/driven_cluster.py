@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import count
 from typing import Any
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     Acknowledged,
     Cause,

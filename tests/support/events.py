@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     REPLICAS,
     Cause,
     Failure,

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import JobSpec
+from seamark._protocol.messages import JobSpec
 
 NO_HOST_WAIT = {"SEAMARK_HOST_TIMEOUT": "0.1"}
 """With this environment, a job gives up a silent host as soon as the lighthouse reports it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import JobStatus
+from seamark._protocol.messages import JobStatus
 
 
 def job_status(state: str, *, running_for: float = 0.0, iteration: int = 0) -> JobStatus:

@@ -6,13 +6,13 @@ from typing import Any
 
 import zmq
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import (
     Message,
     Refused,
 )
-from seamark.protocol.sockets import connect, make_socket
+from seamark._protocol.sockets import connect, make_socket
 from support.suite import Suite
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from seamark.protocol.keys import Key, read, write
-from seamark.protocol.sockets import new_pair
+from seamark._protocol.keys import Key, read, write
+from seamark._protocol.sockets import new_pair
 
 
 def make(directory: Path, role: str, name: str) -> Key:

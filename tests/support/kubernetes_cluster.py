@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -25,7 +25,6 @@ from support.requirements import require
 from support.sealed_host import PATH, SYSTEM, SealedHost
 from support.standalone import wait_for
 
-T = TypeVar("T")
 Resource = dict[str, Any]
 
 PROGRAMS = (
@@ -308,7 +307,7 @@ class Cluster:
                     with pod.log.open("w") as log:
                         pod.follower = self.host.start("kubectl", "logs", "--follow", pod.name, stdout=log, stderr=log)
 
-    def wait_for(self, what: str, condition: Callable[[], T | None]) -> T:
+    def wait_for[T](self, what: str, condition: Callable[[], T | None]) -> T:
         """The first true value of the condition. Fails at once if a daemon has ended, or a container has restarted."""
 
         def checked() -> T | None:

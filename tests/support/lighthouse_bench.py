@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     Cause,
     Complete,
@@ -23,7 +21,6 @@ from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.group import Group
 from support.job_specs import job_spec
 
-T = TypeVar("T", bound=Message)
 WORLD = 4
 STORE = StoreAddress("127.0.0.1", 29502, "s0")
 KILLED = Cause(kind="signal", status=9, text="killed by SIGKILL")
@@ -47,10 +44,10 @@ class Bench:
         self.said += effects
         return effects
 
-    def sent(self, kind: type[T]) -> list[T]:
+    def sent[T: Message](self, kind: type[T]) -> list[T]:
         return [effect.message for effect in self.said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
-    def published(self, kind: type[T]) -> list[T]:
+    def published[T: Message](self, kind: type[T]) -> list[T]:
         return [
             effect.message for effect in self.said if isinstance(effect, Publish) and isinstance(effect.message, kind)
         ]

@@ -61,9 +61,9 @@ class Call:
 
     def replace_process(self) -> None:
         """Forgets all that a new process, or a new run of the script, would not know."""
+        from seamark._checkpoint_files import job_lock
         from seamark._engine import trainings
         from seamark._worker.connection import notices
-        from seamark.checkpointing import job_lock
 
         self.kept_live = None
         job_lock.unlock_all()
@@ -96,12 +96,12 @@ class Unsaved:
 
 def new_process() -> None:
     """Forgets what a process knows of its trainings."""
+    from seamark._checkpoint_files import job_lock
     from seamark._engine import trainings
     from seamark._state.loaders import process_loaders
     from seamark._storage.disk.disk_storage import _postponed, wait_for_writes
     from seamark._worker.calls import call, running_calls
     from seamark._worker.connection import notices
-    from seamark.checkpointing import job_lock
 
     running_calls._process.whole = None
     call._calls = itertools.count()

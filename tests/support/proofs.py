@@ -9,11 +9,8 @@ import os
 import subprocess
 from collections.abc import Iterable
 from functools import cache
-from typing import TypeVar
 
 from support.checkout import ROOT
-
-T = TypeVar("T")
 
 SEED = int(os.environ.get("SEAMARK_SEED", "0"))
 """What a random test begins with."""
@@ -22,7 +19,7 @@ is_long = False
 """Whether pytest has the option ``--long``. tests/conftest.py sets this before the tests are loaded."""
 
 
-def size(short: T, long: T) -> T:
+def size[T](short: T, long: T) -> T:
     """The value for this run: a count, a time, or a list of parameters."""
     return long if is_long else short
 

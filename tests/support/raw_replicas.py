@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import secrets
-from typing import Any, TypeVar
+from typing import Any
 
 import zmq
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     BeatAnswer,
     Message,
     QuorumReset,
@@ -18,9 +18,8 @@ from seamark.protocol.messages import (
     ReplicaJoin,
     ReplicaQuorum,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 
-T = TypeVar("T", bound=Message)
 DEADLINE = 20.0
 
 
@@ -39,7 +38,7 @@ class RawReplica:
     def send(self, message: Message) -> None:
         self.socket.send_multipart(encode(message))
 
-    def receive(self, kind: type[T], deadline: float = DEADLINE) -> T:
+    def receive[T: Message](self, kind: type[T], deadline: float = DEADLINE) -> T:
         """The next message of this kind; others before it are passed over."""
         while True:
             assert self.socket.poll(int(deadline * 1e3)), f"no {kind.__name__} for {self.replica_id}"
@@ -51,7 +50,7 @@ class RawReplica:
         self._send_beat()
         return self.receive(BeatAnswer)
 
-    def beat_until(self, kind: type[T]) -> T:
+    def beat_until[T: Message](self, kind: type[T]) -> T:
         """Beats every 50 ms until a message of this kind comes, which may be before the answer to a beat."""
         while True:
             self._send_beat()

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Beat,
     Message,
     NodeHello,
@@ -19,10 +17,8 @@ from seamarkd.coordinator.handlers.adoption import SETTLE_TIME
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.jobs.record import JobRecord
 
-T = TypeVar("T", bound=Message)
 
-
-def sent(effects: list[Effect], kind: type[T]) -> list[T]:
+def sent[T: Message](effects: list[Effect], kind: type[T]) -> list[T]:
     return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 

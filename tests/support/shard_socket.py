@@ -8,8 +8,8 @@ import time
 
 import zmq
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     LeaseShard,
     Message,
     ReportFailure,
@@ -18,8 +18,8 @@ from seamark.protocol.messages import (
     ShardsPage,
     ShardsRequest,
 )
-from seamark.protocol.sockets import make_socket
-from seamark.runtime_config import RuntimeConfig
+from seamark._protocol.sockets import make_socket
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.service import JobShards
 

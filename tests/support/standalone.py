@@ -13,13 +13,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import psutil
 
 from support.checkout import PROGRAMS
 
-T = TypeVar("T")
 TRAINING = PROGRAMS / "train_small.py"
 SEAMARK = (sys.executable, "-m", "seamarkd.cli")
 """The command ``seamark`` of this checkout."""
@@ -33,7 +32,7 @@ PACE = ("--steps", str(STEPS), "--every", str(EVERY), "--pause", "0.01")
 """A run long enough to be hit between 20 and 80 % of it, and short enough for many."""
 
 
-def wait_for(what: str, condition: Callable[[], T | None], deadline: float = DEADLINE) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None], deadline: float = DEADLINE) -> T:
     """The first true value of the condition. It is asked less often in a long wait, and if asking takes long."""
     began = time.monotonic()
     while (asked := time.monotonic()) < began + deadline:

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._objects.archive import Archive
 from seamark._storage.catalog import StepContents, steps_in
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
-from seamark.checkpointing.marks import CheckpointError
 from support.one_rank import Call
 
 

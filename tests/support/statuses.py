@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     REPLICAS,
     CoordinatorStatus,
     FailureEvent,

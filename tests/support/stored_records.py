@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import Dataset, Incident, ShardDecision, StoreAddress
+from seamark._protocol.messages import Dataset, Incident, ShardDecision, StoreAddress
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState

@@ -13,7 +13,7 @@ SCRIPT = PROGRAMS / "train_tracked.py"
 RANKS = 4
 MODULES = (
     "numpy,torch,torch._dynamo,torch.distributed.fsdp,torch.distributed.optim,torch.distributed.pipelining,"
-    "torch.distributed.tensor.parallel,seamark.inprocess.wrapper,seamark.tracking.tracked"
+    "torch.distributed.tensor.parallel,seamark.inprocess.wrapper,seamark._tracking.tracked"
 )
 PRELOAD = ("--preload", MODULES)
 """Without it, four ranks or their spares import these modules at each of the many restarts."""

@@ -9,7 +9,7 @@ from support.checkout import PROGRAMS
 from support.standalone import Run, wait_for
 
 SCRIPT = PROGRAMS / "train_without_replicas.py"
-PRELOAD = ("--preload", "numpy,torch,torch._dynamo,torch.distributed.fsdp,seamark.tracking.tracked")
+PRELOAD = ("--preload", "numpy,torch,torch._dynamo,torch.distributed.fsdp,seamark._tracking.tracked")
 PATIENCE = 240.0
 
 

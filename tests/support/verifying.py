@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from seamark.verifying.guard import has_landlock
+from seamark._verifying.guard import has_landlock
 from support.checkout import PROGRAMS
 from support.standalone import SEAMARK, descendants_of, wait_for
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from seamark import sharding
-from seamark.sharded.leases import open_shards
+from seamark._shards import failure_reports
+from seamark._shards.leases import open_shards
 from support.shard_socket import INCARNATION, ShardServer
 
 
@@ -25,7 +25,7 @@ def shard_server(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.M
     }
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(sharding, "watch_exceptions", lambda: None)
+    monkeypatch.setattr(failure_reports, "watch_exceptions", lambda: None)
     made = ShardServer(address)
     yield made
     made.mute = False

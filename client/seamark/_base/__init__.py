@@ -3,7 +3,7 @@
 Processes and the kernel: ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``, ``scheduling``,
 ``system_calls`` and ``timers``.
 
-Loading, identifying and patching code: ``after_import``, ``code_copy``, ``legacy_modules``, ``logger_packages``,
+Loading, identifying and patching code: ``after_import``, ``code_copy``, ``logger_packages``,
 ``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``nccl_files``,
@@ -12,7 +12,3 @@ Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``j
 Files and text: ``disk_space``, ``files``, ``hostnames``, ``passwords``, ``script_files``, ``shell``, ``shortening``,
 ``shown_paths``, ``text_files``, ``toml_files`` and ``urls``.
 """
-
-from seamark._base.legacy_modules import share_loaded_modules
-
-share_loaded_modules()

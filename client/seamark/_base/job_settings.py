@@ -7,11 +7,10 @@ path, so its imports are relative.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from .setting_types import Choice, Count, Duration, JobSetting, Location, Port, Several, Share, Switch, Text
 
-T = TypeVar("T")
 Overhead = float | Literal["auto"] | None
 
 DAY = 86_400.0
@@ -29,7 +28,7 @@ def _section(heading: str) -> None:
     SECTIONS[heading] = []
 
 
-def _declare(name: str, kind: Text, default: T, text: str, page: str, shown_default: str = "") -> JobSetting[T]:
+def _declare[T](name: str, kind: Text, default: T, text: str, page: str, shown_default: str = "") -> JobSetting[T]:
     setting = JobSetting(name, kind, default, text, page, shown_default)
     [*SECTIONS.values()][-1].append(setting)
     return setting

@@ -11,9 +11,7 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 SWITCH_WORDS = {
     **dict.fromkeys(("1", "true", "yes", "on"), True),
@@ -174,7 +172,7 @@ class Several(Text):
 
 
 @dataclass
-class JobSetting(Generic[T]):
+class JobSetting[T]:
     """An environment variable by which a user configures a job. In a message, it stands for its name.
 
     Attributes:

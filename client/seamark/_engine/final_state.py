@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from seamark._base.aborts import BucketAbort
 from seamark._base.job_settings import PLAIN_CHECKPOINTS
+from seamark._checkpoint_files.job_lock import WrongDirectory
 from seamark._objects.archive import Archive
 from seamark._objects.store import text_of
 from seamark._state.schema import PackedState, Shard
@@ -14,7 +15,6 @@ from seamark._storage.disk.disk_storage import write_postponed as write_postpone
 from seamark._storage.disk.object_directory import open_directory
 from seamark._torch.group import gather, own_rank
 from seamark._worker.calls.call import Call
-from seamark.checkpointing.job_lock import WrongDirectory
 
 
 def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], step: int, state: PackedState) -> str:

@@ -10,7 +10,7 @@ from seamark._base.aborts import RunRefused
 from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.known_losses import note_lost
-from seamark._state.loaders.batches import Batch, Batches, Epoch
+from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loop_position import LoopPlace, unpacked_position
 from seamark._state.random_numbers import put_back_random_numbers
@@ -114,7 +114,7 @@ class PendingState:
         if self._objects.variables:
             self._objects.variables.preview(self._state)
 
-    def go_to_batch(self, epoch: Epoch[Batch], call: str) -> list[Batch]:
+    def go_to_batch[Batch](self, epoch: Epoch[Batch], call: str) -> list[Batch]:
         """Fast-forwards a loader. Returns a list with the interrupted step's batch, if it must be yielded again."""
         position = self.position_in(epoch.loader, call)
         return epoch.go_before_last(position, on_all_ranks) if position else []

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from seamark._base.disk_space import free_bytes
 from seamark._base.script_files import largest_checkpoint, sizes_on_disk_of
 from seamark._base.urls import is_url
+from seamark._checkpoint_files.saving import writing
 from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._storage.disk.giving_way import SHORT_OF_ROOM, make_room_for_script
 from seamark._storage.disk.object_directory import open_directory
-from seamark.checkpointing.saving import writing
 
 
 def give_way(places: Iterable[str], path: str, *, has_failed: bool) -> bool:

@@ -21,6 +21,7 @@ from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuar
 from seamark._engine.bell import PATIENCE, Bell, Promise, Rounds
 from seamark._engine.pacing import NEVER, VOTE_EVERY, StepPlan
 from seamark._engine.step_clock import StepClock, Stopwatch
+from seamark._failures.cuda import is_out_of_memory
 from seamark._state.loop_state import LoopState
 from seamark._state.trained import stable_entries, trained_tensors
 from seamark._storage.disk.disk_storage import DiskStorage
@@ -38,7 +39,6 @@ from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import log_only, tell_user
 from seamark._worker.errors.hook_errors import contained, has_failed
 from seamark._worker.stops.preemption import has_sigterm
-from seamark.failures.cuda import is_out_of_memory
 
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""

@@ -38,6 +38,7 @@ from seamark._base.job_settings import (
     checked_settings,
 )
 from seamark._base.unknown_variables import unknown_variables
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._engine.bad_steps.guard import StepGuard
 from seamark._engine.final_state import write_apart
 from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
@@ -72,7 +73,6 @@ from seamark._worker.errors.hook_errors import contained, has_failed
 from seamark._worker.host.launched import rank_memory
 from seamark._worker.stops.preemption import EXIT_CODE, defer_sigterm, end_at_sigterm, has_sigterm, preempted
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
-from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark")
 

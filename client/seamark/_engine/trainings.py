@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from seamark._base import urls
+from seamark._checkpoint_files.job_lock import WrongDirectory, new_job_label, unlock_all
 from seamark._objects.locations import problem_with, store_at
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._storage.disk.directory import Directory
@@ -26,7 +27,6 @@ from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import report_found, some, tell_user
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.host.launched import rank_memory
-from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
 LIST = "trainings "
 """Name prefix of the per-rank area in host memory that stores the `Known` runs."""

@@ -42,7 +42,7 @@ if __name__ == "sitecustomize":
     finally:
         try:
             if "SEAMARK_VERIFY_RUN" in os.environ:
-                importlib.import_module("seamark.verifying.installing").install_below_command()
+                importlib.import_module("seamark._verifying.installing").install_below_command()
             if "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ:
                 importlib.import_module("seamark._auto.install.launched_programs").install()
         except Exception as error:

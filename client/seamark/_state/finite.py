@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Mapping
-from typing import Generic, TypeVar
 
 import torch
 
@@ -12,7 +11,6 @@ from seamark._state.checksums import PIECE_BYTES
 from seamark._state.encoding import host_pieces
 from seamark._torch.tensors import largest_magnitudes
 
-Name = TypeVar("Name")
 FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
 
 
@@ -36,7 +34,7 @@ def _real(tensor: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
-class Scan(Generic[Name]):
+class Scan[Name]:
     """Checks the current values of tensors for NaN and inf: immediately on the CPU, asynchronously on a GPU.
 
     Attributes:

@@ -54,7 +54,7 @@ class Seeds(NamedTuple):
 def get_random_numbers() -> dict[str, Any]:
     """The states of the generators of torch, numpy and ``random``, as tensors and plain data."""
     # Reading NumPy's state takes 0.1 ms, so it is cached until the RNG's memory changes.
-    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    bits = np.random.get_bit_generator()
     memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if type(bits) is np.random.MT19937 else None
     states: dict[str, Any] = {
         "torch": torch.get_rng_state(),

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, cast
 import torch
 
 from seamark._base.urls import is_url
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._objects.archive import CHUNKS
 from seamark._objects.chunks import ChunkedFile, DamagedObject
 from seamark._objects.locations import any_store
@@ -21,7 +22,6 @@ from seamark._storage.disk.object_directory import StoredSnapshotFile, open_dire
 from seamark._storage.disk.reader import parts_of_step, snapshot_of_step
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.memory.index import state_of
-from seamark.checkpointing.marks import CheckpointError
 
 OF_A_SAVE = re.compile(
     r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|step_\d+_[0-9a-f]{16}|(step|snapshot)_\d+\..*\.json"

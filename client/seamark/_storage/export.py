@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 import torch
 
 from seamark._base.files import fsync, move
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._state.checksums import content_of
 from seamark._state.resharding import copy_overlap
 from seamark._state.schema import BUFFERS, OFFSETS, metadata
 from seamark._storage.catalog import StepContents
 from seamark._torch.modules import public_name
-from seamark.checkpointing.marks import CheckpointError
 
 STATE_DICTS, SAFETENSORS = (".pt", ".pth", ".bin"), ".safetensors"
 

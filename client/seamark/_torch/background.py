@@ -10,11 +10,9 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from seamark._torch.torch_threads import wait_for_torch_threads
-
-T = TypeVar("T")
 
 EXIT_PATIENCE = 5.0
 """Seconds to wait for background threads at exit.
@@ -34,7 +32,7 @@ _Task = tuple[list[Callable[[], Any]], list[Any], Any]
 _running: set[threading.Lock] = set()
 
 
-class Background(Generic[T]):
+class Background[T]:
     """A thread that runs one function at a time.
 
     This is not a ``concurrent.futures`` executor, because Python would never exit while an executor waits for a dead

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -30,9 +30,6 @@ from seamark._torch.gloo_sockets import Creation, GlooLoop, GroupWatch
 from seamark._torch.init_again import destroy_without_deadlock
 from seamark._torch.membership import check_peer, job_secret, warn_of_relay
 from seamark._torch.private_sockets import keep_from_children
-
-T = TypeVar("T")
-Answer = TypeVar("Answer")
 
 DESCRIPTION = OWN_GROUPS
 BACKGROUND = f"{OWN_GROUPS} snapshots"
@@ -187,7 +184,7 @@ def _check_peers(group: Any, links: _Links, peers: Iterable[int]) -> list[int]:
     return relayed
 
 
-def combine(value: T, merge: Callable[[Sequence[T]], T], group: Any = None) -> T:
+def combine[T](value: T, merge: Callable[[Sequence[T]], T], group: Any = None) -> T:
     """Reduces one picklable object per rank. ``merge`` must be associative, and gets its arguments in rank order."""
     if world_size() == 1:
         return merge([value])
@@ -202,19 +199,19 @@ def gather(value: Any, group: Any = None) -> list[Any]:
     return combine(Runs.of([value]), Runs.joined, group).values() if world_size() > 1 else [value]
 
 
-def hand_out(value: T, rule: Callable[[list[T]], Sequence[Answer]], group: Any = None) -> Answer:
+def hand_out[T, Answer](value: T, rule: Callable[[list[T]], Sequence[Answer]], group: Any = None) -> Answer:
     """Has rank 0 map the values of all ranks to an answer for each, and returns this rank's answer."""
     if world_size() == 1:
         return rule([value])[0]
     return cast(Answer, Decision.own(collectives.all_reduce(group or host_group(), Runs.of([value]), Decision(rule))))
 
 
-def decide(value: T, rule: Callable[[list[T]], Answer], group: Any = None) -> Answer:
+def decide[T, Answer](value: T, rule: Callable[[list[T]], Answer], group: Any = None) -> Answer:
     """Has rank 0 map the values of all ranks to one answer, and returns it."""
     return hand_out(value, lambda values: [rule(values)] * len(values), group)
 
 
-def of_rank(source: int, value: T, group: Any = None) -> T:
+def of_rank[T](source: int, value: T, group: Any = None) -> T:
     """Returns the ``value`` of the rank ``source``. Unlike a broadcast, it waits for all ranks."""
     own = [value] if own_rank() == source else []
     return combine(own, lambda parts: [each for part in parts for each in part], group)[0]

@@ -7,7 +7,7 @@ import functools
 import sys
 import weakref
 from collections.abc import Callable
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import torch
 from torch.compiler import is_dynamo_compiling
@@ -15,12 +15,18 @@ from torch.compiler import is_dynamo_compiling
 from seamark._base.patching import replaced
 from seamark._torch.frame_callback import callback_getter
 
-F = TypeVar("F", bound=Callable[..., Any])
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of ``optimizer.step``, beginning with the optimizer."""
 
+
+class Decorator(Protocol):
+    """A decorator that keeps the signature of its function."""
+
+    def __call__[F: Callable[..., Any]](self, function: F, /) -> F: ...
+
+
 # These are torch's own functions, because the compiler would trace a function around them.
-never_compiled: Callable[[F], F] = torch._disable_dynamo
+never_compiled: Decorator = torch._disable_dynamo
 """A decorator like ``torch.compiler.disable`` that does not import the compiler before the first call."""
 after_backward = torch.autograd.Variable._execution_engine.queue_callback
 """Queues a callback to run at the end of the current backward pass."""

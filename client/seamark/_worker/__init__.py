@@ -8,7 +8,5 @@ errors      reports of the script's exceptions, and Seamark's own errors in hook
 stops       SIGTERM, the script's signal handlers, and the wrapper's interrupt
 host        the job's memory on this host, and the ranks that another launcher starts
 
-Fork servers of all releases import ``outage_report`` and ``user_stops`` by their paths, so these stay here.
+The fork server calls ``outage_report`` and ``user_stops``.
 """
-
-import seamark._base  # noqa: F401 - it has to come first, for the reason in legacy_modules.py

@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 
+from seamark._failures.exceptions import causes
+from seamark._failures.outages import outage_in
 from seamark._objects.store import BucketUnreachableError
-from seamark.failures.exceptions import causes
-from seamark.failures.outages import outage_in
 
 
 def report_if_outage(error: BaseException, earlier_state: str = "") -> None:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
+from seamark._shared_state.state_dict import StateDict
 from seamark._worker.calls.call import Call
 from seamark.inprocess.state import State
-from seamark.store.state_dict import StateDict
 
 if TYPE_CHECKING:
     from seamark.live.live import Live

@@ -6,7 +6,6 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, fields
-from typing import TypeAlias
 
 from seamark._base.exceptions import HealthCheckError
 from seamark.inprocess.compose import component
@@ -15,7 +14,7 @@ from seamark.inprocess.state import Mode, State
 
 log = logging.getLogger(__name__)
 
-Component: TypeAlias = Callable[[State], State | None]
+Component = Callable[[State], State | None]
 
 ABORT_TIMEOUT = 10.0
 """Seconds that the user's ``abort`` may take. After that the restart continues without waiting for it."""

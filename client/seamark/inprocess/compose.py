@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
-
-V = TypeVar("V")
+from typing import Any
 
 
-class Compose(Generic[V]):
+class Compose[V]:
     """Calls several components, the last one first, and passes the result of each to the next (as in NVRx).
 
     A component that returns None leaves the value as it is.

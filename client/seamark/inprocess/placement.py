@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from seamark._protocol.messages import Member
 from seamark.inprocess.rank_assignment import assign
 from seamark.inprocess.ranks import Assignment, Place
 from seamark.inprocess.state import NODE_KEY, Mode, State
-from seamark.protocol.messages import Member
 
 
 def place(

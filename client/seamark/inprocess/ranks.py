@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from seamark.inprocess.state import State
 
@@ -41,7 +40,7 @@ class Ranks:
         return sorted(set(range(self.world_size)) - {place.rank for place in self.places})
 
 
-Assignment: TypeAlias = Callable[[Ranks], Ranks]
+Assignment = Callable[[Ranks], Ranks]
 
 
 class RankAssignment(ABC):

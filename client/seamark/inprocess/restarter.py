@@ -18,10 +18,17 @@ import typing
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
 from seamark._base.exceptions import RankDiscarded, RestartAbort, RestartError, RestartInterrupt, StoreUnreachableError
+from seamark._failures.backoff import SHORT_LIFE, pause
+from seamark._failures.cuda import loses_context
+from seamark._failures.repeats import may_pass
+from seamark._protocol.messages import QuorumAnswer, Stamps, StoreAddress
+from seamark._shared_state import counters
+from seamark._shared_state.state_dict import ENVIRONMENT as SHARED_STATE
+from seamark._shared_state.state_dict import StateDict
 from seamark._torch import async_saves, communicators, gpu, nccl
 from seamark._torch.aborts import ProcessGroups
 from seamark._torch.distributed import group_names
@@ -29,6 +36,7 @@ from seamark._torch.rendezvous import EnvRendezvous
 from seamark._worker.activity.canaries import worker_page
 from seamark._worker.activity.progress import Phase, Timeouts
 from seamark._worker.activity.progress_signs import signs_of
+from seamark._worker.activity.sections import forget_open_sections
 from seamark._worker.calls.frameworks import forget_process_group
 from seamark._worker.calls.running_calls import running
 from seamark._worker.connection.notices import tell_user
@@ -43,9 +51,6 @@ from seamark._worker.stops import fence, preemption
 from seamark._worker.stops.fence import Fence
 from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger
-from seamark.failures.backoff import SHORT_LIFE, pause
-from seamark.failures.cuda import loses_context
-from seamark.failures.repeats import may_pass
 from seamark.inprocess import returned, same_files
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
@@ -55,15 +60,9 @@ from seamark.inprocess.placement import place
 from seamark.inprocess.rank_assignment import keys_of
 from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export
-from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress
-from seamark.sections import forget_open_sections
-from seamark.store import counters
-from seamark.store.state_dict import ENVIRONMENT as SHARED_STATE
-from seamark.store.state_dict import StateDict
 
 log = logging.getLogger("seamark.inprocess.wrapper")
 
-T = TypeVar("T")
 
 STORE_TIMEOUT = 10.0
 """Seconds to connect to the job's TCPStore."""
@@ -161,7 +160,7 @@ class Restarter:
 
     # --- main thread ---------------------------------------------------------------------------------------
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Call the function until an iteration has completed on all ranks."""
         try:
             with running(self.call):
@@ -208,7 +207,7 @@ class Restarter:
             except RestartInterrupt as interrupt:
                 self._after_fault(quorum.iteration, interrupt)
             except SystemExit:
-                # Not a fault, although seamark.sharding.HostLeaves is also an Exception.
+                # Not a fault, although HostLeaves is also an Exception.
                 raise
             except Exception as error:
                 if has_quit_debugger() and type(error).__name__ == "BdbQuit":
@@ -545,8 +544,8 @@ def _exit_at_once(code: int) -> NoReturn:
 
 def _report_to_shards(error: Exception) -> None:
     """Reports ``error`` to the coordinator if shards are open, so that it can decide how to retry them."""
-    sharding = sys.modules.get("seamark.sharding")
+    shard_reports = sys.modules.get("seamark._shards.failure_reports")
     # An error that only says that a peer went away fails no shard. Its report would be used for the next failure.
-    if sharding is not None and not is_communication_error(error):
+    if shard_reports is not None and not is_communication_error(error):
         with suppress(Exception):
-            sharding.report_exception(error)
+            shard_reports.report_exception(error)

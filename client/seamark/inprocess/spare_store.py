@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from seamark._base.exceptions import StoreUnreachableError
+from seamark._protocol.messages import StoreAddress
 from seamark._torch.gloo_sockets import Socket
 from seamark._torch.store_client import StoreConnection
-from seamark.protocol.messages import StoreAddress
 
 
 class SpareStore:

@@ -6,7 +6,6 @@ import enum
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 EXPORTED = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 NODE_KEY = "node"
@@ -85,7 +84,7 @@ class State:
         )
 
 
-FrozenState: TypeAlias = State
+FrozenState = State
 """NVRx's name for a read-only state. Here every ``State`` is read-only."""
 
 

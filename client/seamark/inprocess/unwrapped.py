@@ -8,7 +8,6 @@ import typing
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import ParamSpec, TypeVar
 
 from seamark._worker.calls.running_calls import UnwrappedCall, running
 from seamark._worker.stops import preemption
@@ -16,11 +15,8 @@ from seamark.inprocess.arguments import call_parameter, with_call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.state import Mode, State
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def unwrapped(function: Callable[P, T]) -> Callable[P, T]:
+def unwrapped[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Calls a training function as `seamark.Wrapper` does, but without in-process restarts::
 
         @seamark.unwrapped

@@ -9,7 +9,6 @@ import typing
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from types import EllipsisType
-from typing import ParamSpec, TypeVar
 
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import RestartError
@@ -31,9 +30,6 @@ from seamark.inprocess.script_stores import share_job_store
 __all__ = ["CallWrapper", "Wrapper"]
 
 CallWrapper.__module__ = __name__
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Wrapper:
@@ -130,7 +126,7 @@ class Wrapper:
         self.enabled = enabled
         self.interrupt_signal = interrupt_signal
 
-    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+    def __call__[**P, T](self, function: Callable[P, T]) -> Callable[P, T]:
         """Returns ``function`` wrapped for in-process restarts, or unchanged if ``enabled`` is False.
 
         Raises (when the wrapped function is called):

@@ -44,6 +44,7 @@ from seamark._auto.trainers.own_checkpoints.directories import directory_of, nex
 from seamark._auto.trainers.own_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 from seamark._base.patching import wrapped
+from seamark._checkpoint_files.saving import writing
 from seamark._checks.callbacks import name_unsaved
 from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun
@@ -54,7 +55,6 @@ from seamark._torch.group import on_all_ranks
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.launched import rank_memory
 from seamark._worker.stops.preemption import take_sigterm_back
-from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
 
 KEEP = 2

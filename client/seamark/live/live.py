@@ -17,7 +17,7 @@ from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
 from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun, has_got_sigterm
-from seamark._state.loaders.batches import Batch, Batches
+from seamark._state.loaders.batches import Batches
 from seamark._state.own_state import Moment
 from seamark._torch import gpu, nccl
 from seamark._torch.ddp import before_each_new_ddp
@@ -236,7 +236,7 @@ class Live:
             if nccl.groups():
                 self.state.back_up_parameters()
 
-    def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
+    def data[Batch](self, loader: Iterable[Batch]) -> Batches[Batch]:
         """Iterates over a DataLoader across epochs, and resumes at the start of the interrupted step after a failure::
 
             batches = live.data(loader)

@@ -16,10 +16,10 @@ import torch
 import seamark.manager
 from seamark._base.environment import JOB_LIGHTHOUSE, LIGHTHOUSE_ADDRESS
 from seamark._base.ignored_arguments import ignore
-from seamark.replicas.group_store import lighthouse_address
-from seamark.replicas.options import HEARTBEAT_RANGE, seconds
-from seamark.replicas.process_group import ReconfigurableGroup
-from seamark.replicas.sharded_state import replaced
+from seamark._replicas.group_store import lighthouse_address
+from seamark._replicas.options import HEARTBEAT_RANGE, seconds
+from seamark._replicas.process_group import ReconfigurableGroup
+from seamark._replicas.sharded_state import replaced
 from seamark.torchft.process_group import MINUTE
 
 log = logging.getLogger(__name__)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from seamark.replicas import options
-from seamark.replicas.process_group import ReconfigurableGroup
+from seamark._replicas import options
+from seamark._replicas.process_group import ReconfigurableGroup
 
 MINUTE = timedelta(seconds=60)
 

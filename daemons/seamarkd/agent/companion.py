@@ -39,10 +39,10 @@ from msgspec import Struct
 
 from seamark._base.environment import SECURITY_KEYS
 from seamark._base.system_calls import pidfd_send_signal
+from seamark._monitor.launch import ANOTHER_PORT
+from seamark._protocol.keys import Key, KeysError, client_key
+from seamark._protocol.messages import StoreAddress
 from seamark._worker.activity.progress import ProgressPage
-from seamark.monitor.launch import ANOTHER_PORT
-from seamark.protocol.keys import Key, KeysError, client_key
-from seamark.protocol.messages import StoreAddress
 from seamarkd.agent.actions.death_watch import How, is_dying
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.sockets import AgentSockets, NotThisHostError

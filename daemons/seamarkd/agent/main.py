@@ -15,8 +15,8 @@ import click
 import zmq
 
 from seamark._base.system_calls import why_unsupported
-from seamark.protocol.interfaces import own_address
-from seamark.protocol.keys import Key
+from seamark._protocol.interfaces import own_address
+from seamark._protocol.keys import Key
 from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.log_limits import LogLimits

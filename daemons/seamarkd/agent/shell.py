@@ -15,8 +15,8 @@ import zmq
 
 from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark._base.oom_kills import OomKills, own_counter
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import JobSpec, NodeGpus, NodesProbed, RankReport
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import JobSpec, NodeGpus, NodesProbed, RankReport
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 
-from seamark.monitor.launch import ANOTHER_PORT
+from seamark._monitor.launch import ANOTHER_PORT
 from seamarkd.agent.keeper.base.requests import Refused
 from seamarkd.agent.keeper.children.store import Store, listen
 from seamarkd.exit_codes import CONFIGURATION

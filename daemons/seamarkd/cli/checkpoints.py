@@ -24,7 +24,7 @@ from seamark._auto.record import directory, finished
 from seamark._auto.record.events import TrainingStarted, only, read_events
 from seamark._base import urls
 from seamark._base.shortening import listed
-from seamark.checkpointing.marks import CheckpointError
+from seamark._checkpoint_files.marks import CheckpointError
 from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
 from seamarkd.cli.terminal import can_redraw

@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from seamark._base.shell import seamark_command
-from seamark.protocol.legacy import FIRST, takes_new_fields
-from seamark.protocol.messages import (
+from seamark._protocol.legacy import FIRST, takes_new_fields
+from seamark._protocol.messages import (
     INTERRUPTED_BY_USER,
     RANKS,
     REPLICAS,

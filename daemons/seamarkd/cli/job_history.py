@@ -15,7 +15,7 @@ from seamark._auto.record import names
 from seamark._objects.locations import any_store
 from seamark._objects.mount import Mount
 from seamark._objects.store import ObjectStore
-from seamark.protocol.messages import FaultCost, Incident, ResumeCheck
+from seamark._protocol.messages import FaultCost, Incident, ResumeCheck
 from seamarkd.config.directories import standalone_directory
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION

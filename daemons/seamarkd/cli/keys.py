@@ -1,4 +1,4 @@
-"""``seamark keys``: creates, lists and revokes the keys of a cluster (``seamark.protocol.keys``)."""
+"""``seamark keys``: creates, lists and revokes the keys of a cluster (``seamark._protocol.keys``)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from rich.console import Console
@@ -16,15 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark._base.shell import shell_word
-from seamark.protocol.authority import KEY_ROLES, KeyRole
-from seamark.protocol.keys import KEY, NAME, REVOKED, AllowList, Key, KeysError, check_directory, read, revoke, write
-from seamark.protocol.sockets import new_pair
+from seamark._protocol.authority import KEY_ROLES, KeyRole
+from seamark._protocol.keys import KEY, NAME, REVOKED, AllowList, Key, KeysError, check_directory, read, revoke, write
+from seamark._protocol.sockets import new_pair
 from seamarkd.cli.options import UserPath, config_option
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.errors import StateError
 
-F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_DIRECTORY = "keys"
 """Name of the default key directory, inside the state directory."""
 ROLES: tuple[KeyRole, ...] = tuple(role for role in KEY_ROLES if role != "daemon")
@@ -41,7 +40,7 @@ Exit codes:
 """
 
 
-def options(function: F) -> F:
+def options[F: Callable[..., Any]](function: F) -> F:
     """Adds the options of all sub-commands, and turns errors with files into messages."""
 
     @wraps(function)

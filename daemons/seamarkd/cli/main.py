@@ -9,8 +9,8 @@ from importlib import import_module
 import click
 
 from seamark._base.container_init import fork_below_init
-from seamark.protocol.codec import ProtocolError
-from seamark.protocol.releases import VERSION
+from seamark._protocol.codec import ProtocolError
+from seamark._protocol.releases import VERSION
 from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError

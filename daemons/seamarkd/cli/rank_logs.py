@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from seamark.protocol.codec import ProtocolError
-from seamark.protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog
+from seamark._protocol.codec import ProtocolError
+from seamark._protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog
 from seamarkd.agent.host.log_reading import Piece, log_files, read_from
 from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.remote.client import DaemonClient

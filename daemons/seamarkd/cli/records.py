@@ -16,8 +16,8 @@ from typing import NamedTuple
 import click
 
 from seamark._base.shortening import listed
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import ReportRequest
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import ReportRequest
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause, Failure
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause, Failure
 from seamarkd.common.older_releases import coded_cause
 
 MISSED_HEARTBEATS = "missed heartbeats"

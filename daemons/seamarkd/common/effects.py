@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct
 
-from seamark.protocol.messages import Message
+from seamark._protocol.messages import Message
 
 ProbeResult = Literal["refused", "accepted", "silent"]
 """The result of an attempt to connect to an unresponsive peer."""
@@ -48,4 +48,4 @@ class Wake(Struct, frozen=True):
     after: float
 
 
-Effect: TypeAlias = Send | Publish | Probe | ProbeMember | Wake
+type Effect = Send | Publish | Probe | ProbeMember | Wake

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from seamark.failures.kinds import KINDS, MESSAGES, Kind, is_kind
+from seamark._failures.kinds import KINDS, MESSAGES, Kind, is_kind
 
 LINE_EXAMINED = 200
 """Number of characters searched at the start of each line."""

@@ -13,8 +13,8 @@ import re
 import signal
 
 from seamark._base.shortening import shortened
-from seamark.failures.kinds import MESSAGES
-from seamark.protocol.messages import (
+from seamark._failures.kinds import MESSAGES
+from seamark._protocol.messages import (
     Cause,
     HardwareReport,
     MemberFaulted,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import RESTARTS, JobStatus
+from seamark._protocol.messages import RESTARTS, JobStatus
 
 ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
 """The states that a job never leaves."""

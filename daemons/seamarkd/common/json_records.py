@@ -7,11 +7,9 @@ library writes these as escapes, msgspec refuses them.
 from __future__ import annotations
 
 import json
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-
-T = TypeVar("T")
 
 
 def to_json(record: Any) -> bytes:
@@ -21,7 +19,7 @@ def to_json(record: Any) -> bytes:
         return json.dumps(msgspec.to_builtins(record, str_keys=True)).encode()
 
 
-def from_json(data: bytes, kind: type[T]) -> T:
+def from_json[T](data: bytes, kind: type[T]) -> T:
     """Decodes JSON into a record of type ``kind``.
 
     Raises:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     HAS_COMPLETED,
     IS_IMPORTING,
     IS_PREPARING,

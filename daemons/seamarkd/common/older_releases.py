@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH, UNPROTECTED, without_whole_list
-from seamark.failures.kinds import PEER_IS_GONE
-from seamark.protocol import cause_codes, messages
-from seamark.protocol.messages import AbortJob, Cause, Failure, Incident, JobStatus, Note, SavingStep, advice
+from seamark._failures.kinds import PEER_IS_GONE
+from seamark._protocol import cause_codes, messages
+from seamark._protocol.messages import AbortJob, Cause, Failure, Incident, JobStatus, Note, SavingStep, advice
 from seamarkd.common import last_lines
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.common.outcomes import after_quorum

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import CONTINUED_WITHOUT, REPAIRED, REPLACED, Incident
+from seamark._protocol.messages import CONTINUED_WITHOUT, REPAIRED, REPLACED, Incident
 
 
 def lost_members(incident: Incident) -> set[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from seamark.protocol.messages import NoteSender
+from seamark._protocol.messages import NoteSender
 
 ANY_RANK = "*"
 _NUMBER = re.compile(r"(\d{1,9}|\*)")

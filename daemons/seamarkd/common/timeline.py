@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Failure, Incident, Stamps
+from seamark._protocol.messages import Failure, Incident, Stamps
 
 MOMENTS = tuple(
     name for name in Stamps.__struct_fields__ if name not in ("repeated_steps", "state_source", "step", "pause")

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from seamark._base.environment import SAVE_PERIODS
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import shortened, without_full_stop
-from seamark.failures.kinds import PEER_IS_GONE
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause
+from seamark._failures.kinds import PEER_IS_GONE
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause
 from seamarkd.common.older_releases import is_older_bucket_error
 
 ABORT_EXIT_CODE = 130

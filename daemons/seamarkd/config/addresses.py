@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from seamark._base.hostnames import is_loopback
-from seamark.protocol.interfaces import each_address, host_of, interface_addresses, look_up
-from seamark.protocol.own_cluster import connectable as connectable
+from seamark._protocol.interfaces import each_address, host_of, interface_addresses, look_up
+from seamark._protocol.own_cluster import connectable as connectable
 from seamarkd.config.settings import Settings, SettingsError
 
 

@@ -1,12 +1,12 @@
-"""Facts about a user's default cluster on this host, which ``seamark.protocol.own_cluster`` finds."""
+"""Facts about a user's default cluster on this host, which ``seamark._protocol.own_cluster`` finds."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from seamark.protocol.default_addresses import SOCKETS, directory_of_sockets, listens, own_addresses
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.own_cluster import TCP_OF_0_1_0
+from seamark._protocol.default_addresses import SOCKETS, directory_of_sockets, listens, own_addresses
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.own_cluster import TCP_OF_0_1_0
 
 
 def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from seamark._base.disk_space import NO_ROOM, is_out_of_room
-from seamark.protocol.default_addresses import check_owner, chosen_run_directory, default_state_directory
+from seamark._protocol.default_addresses import check_owner, chosen_run_directory, default_state_directory
 from seamarkd.errors import NoRoomError, StateError
 
 MAX_JOB_NAME = 180

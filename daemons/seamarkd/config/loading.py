@@ -1,7 +1,7 @@
 """Reads the settings. A flag overrides the environment, the environment the file, and the file the default.
 
-The library must find the same cluster, so it has the shared parts: ``seamark.protocol.setting_sources`` reads files and
-variables, and ``seamark.protocol.own_cluster`` supplies the addresses that are not configured.
+The library must find the same cluster, so it has the shared parts: ``seamark._protocol.setting_sources`` reads files
+and variables, and ``seamark._protocol.own_cluster`` supplies the addresses that are not configured.
 """
 
 from __future__ import annotations
@@ -16,9 +16,16 @@ import msgspec
 from seamark._base.hostnames import without_brackets
 from seamark._base.setting_types import SWITCH_WORDS
 from seamark._base.value_checks import suggest
-from seamark.protocol.own_cluster import LOCATION, with_defaults
-from seamark.protocol.setting_sources import Found, address_setting, config_files, named_file, read_sources, variable_of
-from seamark.protocol.sockets import check_address
+from seamark._protocol.own_cluster import LOCATION, with_defaults
+from seamark._protocol.setting_sources import (
+    Found,
+    address_setting,
+    config_files,
+    named_file,
+    read_sources,
+    variable_of,
+)
+from seamark._protocol.sockets import check_address
 from seamarkd.config.settings import (
     ADDRESSES,
     CHOICES,

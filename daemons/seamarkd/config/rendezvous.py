@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from seamark._base.job_settings import PORT
-from seamark.monitor import slurm
-from seamark.protocol.interfaces import bracketed
+from seamark._monitor import slurm
+from seamark._protocol.interfaces import bracketed
 from seamarkd.config.settings import SettingsError
 
 LOWEST_PORT, PORT_TRIPLES = 16_000, 1_327

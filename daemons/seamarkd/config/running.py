@@ -12,10 +12,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from seamark._base.passwords import without_passwords
-from seamark.protocol.default_addresses import chosen_run_directory, default_state_directory
-from seamark.protocol.interfaces import PEER
-from seamark.protocol.own_cluster import LOCATION, connectable, supervisord_of
-from seamark.protocol.setting_sources import host_file, named_file, variable_of
+from seamark._protocol.default_addresses import chosen_run_directory, default_state_directory
+from seamark._protocol.interfaces import PEER
+from seamark._protocol.own_cluster import LOCATION, connectable, supervisord_of
+from seamark._protocol.setting_sources import host_file, named_file, variable_of
 from seamarkd.config.loading import load
 from seamarkd.config.settings import ADDRESSES, KEYS, ROLES, USUAL_ROLES, Settings, SettingsError, SuiteSettings
 

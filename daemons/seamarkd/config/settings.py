@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from seamark._base.passwords import without_passwords
-from seamark.protocol.authority import KeyRole
-from seamark.protocol.keys import Key, KeysError, own
+from seamark._protocol.authority import KeyRole
+from seamark._protocol.keys import Key, KeysError, own
 from seamarkd.config.directories import durable, for_logs, for_sockets, run_directory, state_directory
 from seamarkd.config.shared_suite import guest_name, owner_of
 from seamarkd.config.slots import automatic_slots, find_gpus
@@ -45,7 +45,7 @@ class SuiteSettings(msgspec.Struct, frozen=True):
 class LighthouseSettings(msgspec.Struct, frozen=True):
     """The ``[lighthouse]`` section.
 
-    Empty addresses default to the user's own cluster (``seamark.protocol.own_cluster``). With several heads, each
+    Empty addresses default to the user's own cluster (``seamark._protocol.own_cluster``). With several heads, each
     address is a comma-separated list.
     """
 

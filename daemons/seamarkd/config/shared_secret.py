@@ -16,8 +16,8 @@ from seamark._base import files
 from seamark._base.job_settings import INSECURE, SECRET, SECRET_FILE
 from seamark._base.shell import shell_word
 from seamark._base.text_files import EncodingError, read_text
-from seamark.protocol.authority import KeyRole
-from seamark.protocol.keys import Key
+from seamark._protocol.authority import KeyRole
+from seamark._protocol.keys import Key
 from seamarkd.config.settings import SettingsError
 
 SHORTEST, FEWEST_DIFFERENT = 32, 6

@@ -7,7 +7,7 @@ import os
 import socket
 from pathlib import Path
 
-from seamark.protocol.default_addresses import SHARED
+from seamark._protocol.default_addresses import SHARED
 
 GUEST = "user-"
 

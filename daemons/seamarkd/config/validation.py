@@ -10,7 +10,7 @@ from typing import Any
 
 from seamark._base.hostnames import is_loopback, normalized, problem_of
 from seamark._base.value_checks import range_problem, suggest
-from seamark.protocol.sockets import check_address
+from seamark._protocol.sockets import check_address
 from seamarkd.config.metrics_address import metrics_endpoint
 from seamarkd.config.notice_source import METADATA_SERVICES, cloud_of
 from seamarkd.config.settings import ADDRESSES, CHOICES, DIRECTORIES, HEALTH_CHECKS, KEYS, METRICS, ROLES

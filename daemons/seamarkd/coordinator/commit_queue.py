@@ -7,9 +7,8 @@ kept. So the queue grows with the number of real changes, not with the number of
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import TypeAlias
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     DrainNode,
     JobStatus,
@@ -38,8 +37,8 @@ LATEST = (DrainNode, JobStatus, PrepareJob, Roster, ShardAnswer, SnapshotRequest
 REPEATED_REQUESTS = (Acknowledged, JobStatus, ShardAnswer)
 """Answers to requests that the peer repeats."""
 
-Change: TypeAlias = Persist | DeleteJob | ShardChanges
-Outgoing: TypeAlias = Send | ToLighthouse | NotifyFollowers | LoadPreviousRun
+Change = Persist | DeleteJob | ShardChanges
+type Outgoing = Send | ToLighthouse | NotifyFollowers | LoadPreviousRun
 
 
 def merge_changes(changes: Iterable[Change]) -> tuple[list[Persist | DeleteJob], list[ShardChanges]]:

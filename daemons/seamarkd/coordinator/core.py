@@ -15,8 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from seamark.protocol import legacy
-from seamark.protocol.messages import (
+from seamark._protocol import legacy
+from seamark._protocol.messages import (
     AbortJob,
     Acknowledged,
     Beat,

@@ -8,10 +8,9 @@ import sqlite3
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeAlias
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Datasets,
     DatasetsRequest,
     DecisionsRequest,
@@ -32,7 +31,7 @@ log = logging.getLogger(__name__)
 MAX_WAITING = 10_000
 """Maximum number of queued queries. A client whose query is dropped retries it."""
 
-Query: TypeAlias = ShardsRequest | DatasetsRequest | DecisionsRequest | ReportRequest
+Query = ShardsRequest | DatasetsRequest | DecisionsRequest | ReportRequest
 
 
 class DatabaseQueries:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
-from seamark.protocol.messages import ALL_RESTARTED
+from seamark._protocol.messages import ALL_RESTARTED
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.jobs.job import Job, dataset_status

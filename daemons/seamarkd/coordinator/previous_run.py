@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import SubmitJob
+from seamark._protocol.messages import SubmitJob
 from seamarkd.common.host_clock import this_clock
 from seamarkd.coordinator.model.jobs.record import JobRecord, on_clock, over
 from seamarkd.coordinator.shards.resume import PreviousRun

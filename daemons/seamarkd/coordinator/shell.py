@@ -24,10 +24,10 @@ import zmq
 from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
-from seamark.protocol.authority import Refusal
-from seamark.protocol.keys import Key
-from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import (
+from seamark._protocol.authority import Refusal
+from seamark._protocol.keys import Key
+from seamark._protocol.legacy import takes_new_fields
+from seamark._protocol.messages import (
     BeatAnswer,
     Decisions,
     DecisionsRequest,
@@ -49,7 +49,7 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamark.protocol.sockets import bind, connect, encrypted, make_socket
+from seamark._protocol.sockets import bind, connect, encrypted, make_socket
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock
 from seamarkd.common.jobs import ENDED

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     ANSWER_EVERY,
     RANKS,
     AbortJob,

@@ -16,7 +16,7 @@ from typing import Any
 import zmq
 from msgspec import Struct
 
-from seamark.protocol.keys import own
+from seamark._protocol.keys import own
 from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime.key_authentication import Authenticator

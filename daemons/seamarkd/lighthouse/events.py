@@ -11,7 +11,7 @@ from collections import deque
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CompletedEvent,
     EventRun,
     EventTime,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from seamark._base.shortening import listed
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
 from seamarkd.common.detectors import COORDINATOR, IS_GONE, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum

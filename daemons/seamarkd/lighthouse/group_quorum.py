@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Join, Member, QuorumAnswer, StoreAddress
+from seamark._protocol.messages import Join, Member, QuorumAnswer, StoreAddress
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.incidents import Incidents

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import Cause, Failure, FailureEvent, MemberFaulted, MemberLost, Slot, StoreLost
+from seamark._protocol.messages import Cause, Failure, FailureEvent, MemberFaulted, MemberLost, Slot, StoreLost
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.events import EventLog
 

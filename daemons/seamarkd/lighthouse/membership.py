@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec import Struct
 
-from seamark.protocol.messages import MemberLost, MemberStarted, Roster, Slot
+from seamark._protocol.messages import MemberLost, MemberStarted, Roster, Slot
 
 
 class MemberState(Struct):

@@ -15,8 +15,8 @@ from itertools import count, islice
 
 from msgspec import Struct
 
-from seamark.protocol.interfaces import host_of
-from seamark.protocol.messages import NodeHello, NodesProbed, ProbeNodes
+from seamark._protocol.interfaces import host_of
+from seamark._protocol.messages import NodeHello, NodesProbed, ProbeNodes
 from seamarkd.common.effects import Effect, Probe, ProbeResult, Send, Wake
 from seamarkd.lighthouse.suspicion import (
     VERDICTS,

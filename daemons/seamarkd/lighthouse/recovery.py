@@ -11,7 +11,7 @@ from collections.abc import Collection, Set
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Failure, MemberLost, Slot, StoreLost
+from seamark._protocol.messages import Failure, MemberLost, Slot, StoreLost
 from seamarkd.lighthouse.incidents import away
 from seamarkd.lighthouse.membership import Membership
 

@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from seamark.protocol.messages import REPLICAS, Cause, Failure, FailureEvent, Refused
+from seamark._protocol.messages import REPLICAS, Cause, Failure, FailureEvent, Refused
 from seamarkd.common.effects import Effect, ProbeMember, Publish, Send
 from seamarkd.lighthouse.events import EventLog
 

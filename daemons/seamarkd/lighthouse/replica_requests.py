@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     REPLICAS,
     Acknowledged,
     QuorumReset,

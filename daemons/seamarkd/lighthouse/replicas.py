@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     REPLICAS,
     Acknowledged,
     BeatAnswer,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from seamark.protocol.messages import Join, LastQuorum, Roster
+from seamark._protocol.messages import Join, LastQuorum, Roster
 from seamarkd.lighthouse.iteration import next_iteration
 from seamarkd.lighthouse.quorum import PreviousQuorum, next_quorum_id
 

@@ -14,12 +14,20 @@ import zmq
 from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
-from seamark.protocol.authority import Refusal
-from seamark.protocol.keys import Key
-from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import FailureEvent, Message, PrepareFailed, QuorumEvent, Roster, Snapshot, StatusRequest
-from seamark.protocol.sockets import bind, encrypted, make_socket
-from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
+from seamark._protocol.authority import Refusal
+from seamark._protocol.keys import Key
+from seamark._protocol.legacy import takes_new_fields
+from seamark._protocol.messages import (
+    FailureEvent,
+    Message,
+    PrepareFailed,
+    QuorumEvent,
+    Roster,
+    Snapshot,
+    StatusRequest,
+)
+from seamark._protocol.sockets import bind, encrypted, make_socket
+from seamark._protocol.topics import EVENT_BEAT_TOPIC, topic
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.measures import measure

@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
 from seamark._base.scheduling import go_first
-from seamark.protocol.releases import VERSION
+from seamark._protocol.releases import VERSION
 from seamarkd.metrics.catalogue import BY_ROLE
 from seamarkd.metrics.reading import Finish, Reading
 

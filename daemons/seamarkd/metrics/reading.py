@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -43,11 +42,11 @@ def most_frequent(counts: Mapping[str, int]) -> dict[str, int]:
     return dict(sorted(counts.items(), key=lambda item: -item[1])[:REASONS_SHOWN])
 
 
-Value: TypeAlias = float | Distribution | Mapping[str, float] | Mapping[tuple[str, str], float]
+type Value = float | Distribution | Mapping[str, float] | Mapping[tuple[str, str], float]
 """The value of a metric. For a metric with labels, a mapping keyed by the label values."""
-Reading: TypeAlias = dict[str, Value]
+type Reading = dict[str, Value]
 """Metric values, keyed by the metric names in ``catalogue.py``."""
-Finish: TypeAlias = Callable[[], Reading]
+type Finish = Callable[[], Reading]
 """A callback that completes a metrics reading begun on the event loop.
 
 It runs on another thread, so it may block on disk I/O.

@@ -7,7 +7,7 @@ import socket
 
 import psutil
 
-from seamark.protocol.interfaces import each_address
+from seamark._protocol.interfaces import each_address
 from seamarkd.config.addresses import on_loopback
 from seamarkd.config.settings import Settings
 

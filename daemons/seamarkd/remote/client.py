@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import click
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.keys import Key
-from seamark.protocol.legacy import FIRST
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
-from seamark.protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
+from seamark._protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.keys import Key
+from seamark._protocol.legacy import FIRST
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
+from seamark._protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
@@ -33,8 +33,6 @@ from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import user_name
 
-T = TypeVar("T", bound=Message)
-Status = TypeVar("Status", CoordinatorStatus, LighthouseStatus)
 REPEAT_INTERVAL = 1.0
 """Seconds until a request without an answer is sent again."""
 LEADER_TIMEOUT = 0.25
@@ -147,7 +145,7 @@ class DaemonClient:
                 return None
             raise
 
-    def ask(self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
+    def ask[T: Message](self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
         """Sends a request and waits for the answer. It repeats the request, so that a daemon may restart meanwhile.
 
         Raises:
@@ -181,7 +179,7 @@ class DaemonClient:
         )
 
 
-def ask_coordinator(config: Path | None, make: Callable[[int], Message], answer: type[T]) -> T:
+def ask_coordinator[T: Message](config: Path | None, make: Callable[[int], Message], answer: type[T]) -> T:
     """Sends one request to the cluster's coordinator and waits for the answer. A refusal becomes a usage error."""
     settings = load(config, os.environ, {})
     try:
@@ -206,7 +204,7 @@ def ask_both(
         return first.result(), second.result()
 
 
-def ask_one(
+def ask_one[Status: (CoordinatorStatus, LighthouseStatus)](
     address: str, answer: type[Status], timeout: float = STATUS_TIMEOUT, key: Key | None = None
 ) -> Status | str:
     """The status of the daemon at an address, or the reason why there is none after ``timeout`` seconds."""
@@ -220,7 +218,7 @@ def ask_one(
             return f"{address}: {error}"
 
 
-def with_real_version(status: Status, release: str) -> Status:
+def with_real_version[Status: (CoordinatorStatus, LighthouseStatus)](status: Status, release: str) -> Status:
     """Returns ``status`` with the version that the daemon actually runs. ``release`` comes from its connection.
 
     A 0.1.0 daemon reads its version from disk when first queried, so after an upgrade it reports the new version. It is

@@ -8,10 +8,10 @@ from typing import Any, Self
 import click
 import zmq
 
-from seamark.protocol.codec import ProtocolError, decode
-from seamark.protocol.messages import LighthouseStatus, Snapshot, SnapshotRequest, StatusRequest
-from seamark.protocol.sockets import connect, make_socket
-from seamark.protocol.topics import topics
+from seamark._protocol.codec import ProtocolError, decode
+from seamark._protocol.messages import LighthouseStatus, Snapshot, SnapshotRequest, StatusRequest
+from seamark._protocol.sockets import connect, make_socket
+from seamark._protocol.topics import topics
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
 from seamarkd.remote.addresses import on_this_host

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from seamark.protocol.messages import CompletedEvent, Event, EventBeat, EventRun, Snapshot
+from seamark._protocol.messages import CompletedEvent, Event, EventBeat, EventRun, Snapshot
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.remote.errors import UnreachableError
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import zmq
 
-from seamark.protocol.keys import Key
-from seamark.protocol.sockets import HANDSHAKE_MS, connect, make_socket
+from seamark._protocol.keys import Key
+from seamark._protocol.sockets import HANDSHAKE_MS, connect, make_socket
 from seamarkd.remote.zmtp_greeting import security_mechanism
 
 KEY_ADVICE = (

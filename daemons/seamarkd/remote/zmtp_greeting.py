@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterator
 from typing import Literal
 
-from seamark.protocol.interfaces import each_address
+from seamark._protocol.interfaces import each_address
 
 Mechanism = Literal["", "NULL", "CURVE"]
 TIMEOUT = 1.0

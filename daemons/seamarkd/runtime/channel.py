@@ -17,11 +17,11 @@ from typing import Any
 
 import zmq
 
-from seamark.protocol.authority import Refusal
-from seamark.protocol.codec import SMALL_BODY, ProtocolError, Reason, UnsendableError, decode, encode
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.messages import Message, Refused
-from seamark.protocol.sockets import address_of, receive_signed, receive_with_frame, release_of
+from seamark._protocol.authority import Refusal
+from seamark._protocol.codec import SMALL_BODY, ProtocolError, Reason, UnsendableError, decode, encode
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.messages import Message, Refused
+from seamark._protocol.sockets import address_of, receive_signed, receive_with_frame, release_of
 from seamarkd.runtime.leading_head import LeadingHead
 from seamarkd.runtime.logs import Sparing
 from seamarkd.runtime.peer_users import expected_users, user_of

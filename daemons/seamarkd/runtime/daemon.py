@@ -15,7 +15,7 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import click
 import zmq
@@ -46,7 +46,6 @@ TRANSIENT = (zmq.ZMQError, SettingsError, StateError, PermissionError)
 
 Other daemons exit permanently on these errors, because the user sees the message.
 """
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Served(Protocol):
@@ -65,7 +64,7 @@ class Served(Protocol):
 Start = Callable[[zmq.Context[Any]], Awaitable[Served]]
 
 
-def options(function: F) -> F:
+def options[F: Callable[..., Any]](function: F) -> F:
     for option in (
         click.option(
             "--log-format", type=click.Choice(LOG_FORMATS, case_sensitive=False), help="The format of the log lines."

@@ -10,8 +10,8 @@ import os
 from collections.abc import Callable
 from typing import Self
 
-from seamark.protocol.authority import Receiver, Refusal, refusal
-from seamark.protocol.messages import Message
+from seamark._protocol.authority import Receiver, Refusal, refusal
+from seamark._protocol.messages import Message
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import group_id, guest_name
 from seamarkd.runtime.peer_users import user_of

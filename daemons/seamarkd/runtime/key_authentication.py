@@ -15,11 +15,11 @@ from typing import Any, Self
 
 import zmq
 
-from seamark.protocol import zap
-from seamark.protocol.authority import ABOUT_ANY_JOB, Receiver, Refusal
-from seamark.protocol.keys import AllowList, Key
-from seamark.protocol.messages import Message
-from seamark.protocol.sockets import receive
+from seamark._protocol import zap
+from seamark._protocol.authority import ABOUT_ANY_JOB, Receiver, Refusal
+from seamark._protocol.keys import AllowList, Key
+from seamark._protocol.messages import Message
+from seamark._protocol.sockets import receive
 from seamarkd.config.settings import Settings
 from seamarkd.runtime.logs import Sparing
 from seamarkd.runtime.rejections import Tally

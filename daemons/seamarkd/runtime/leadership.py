@@ -19,7 +19,7 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from seamark._base.scheduling import go_first
-from seamark.protocol.messages import HeadStatus
+from seamark._protocol.messages import HeadStatus
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import FAILED
 from seamarkd.runtime.daemon_epoch import HIGHEST, EpochError, highest_known, write_epoch

@@ -12,9 +12,9 @@ from typing import Any
 
 import zmq
 
-from seamark.protocol.default_addresses import listens
-from seamark.protocol.keys import Key
-from seamark.protocol.sockets import bind
+from seamark._protocol.default_addresses import listens
+from seamark._protocol.keys import Key
+from seamark._protocol.sockets import bind
 from seamarkd.config.directories import private
 from seamarkd.errors import StateError
 

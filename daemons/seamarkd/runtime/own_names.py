@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Iterable
 
-from seamark.protocol.interfaces import NAME_TIMEOUT, WILDCARDS, each_address, host_of, is_literal, look_up
+from seamark._protocol.interfaces import NAME_TIMEOUT, WILDCARDS, each_address, host_of, is_literal, look_up
 from seamarkd.config.addresses import own_part
 from seamarkd.config.settings import SettingsError
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from seamark.protocol.authority import ABOUT_ANY_JOB
-from seamark.protocol.messages import FollowJob, Message
+from seamark._protocol.authority import ABOUT_ANY_JOB
+from seamark._protocol.messages import FollowJob, Message
 
 Report = Callable[[str, str], None]
 """A callback that takes the affected job's name (empty if unknown) and an error message for the job's user."""

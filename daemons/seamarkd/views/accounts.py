@@ -6,13 +6,13 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from datetime import date, datetime
-from typing import Literal, Self, TypeAlias
+from typing import Literal, Self
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import FaultCost, JobTime, Report
+from seamark._protocol.messages import FaultCost, JobTime, Report
 
-By: TypeAlias = Literal["host", "job", "user", "cause"]
+type By = Literal["host", "job", "user", "cause"]
 CLASSES = ("productive", "starting", "checkpointing", "repeating", "recovering", "waiting")
 """The categories into which ``JobTime`` splits a job's rank-seconds."""
 UNITS = {"min": 60.0, "h": 3_600.0, "d": 86_400.0, "w": 604_800.0}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from seamark.protocol.messages import DIFFERS, OUTCOMES, JobStatus, ResumeCheck, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, OUTCOMES, JobStatus, ResumeCheck, ResumeVerdict
 
 
 def verdict_line(verdict: ResumeVerdict) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CompletedEvent,
     Event,
     FailureEvent,

@@ -6,8 +6,8 @@ import signal
 from collections.abc import Iterable
 
 from seamark._base.shortening import listed
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import (
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import (
     ALL_RESTARTED,
     CONTINUED_WITHOUT,
     ENDED_THE_JOB,

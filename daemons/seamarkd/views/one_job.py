@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.views.status import Daemons, Finding, Report
-
-T = TypeVar("T")
 
 
 def job_names(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> list[str]:
@@ -63,5 +60,5 @@ def _nodes_of(job: str, coordinator: CoordinatorStatus | str) -> set[str] | None
     return {member.node for member in coordinator.members.get(job, [])}
 
 
-def _only(job: str, by_job: dict[str, T]) -> dict[str, T]:
+def _only[T](job: str, by_job: dict[str, T]) -> dict[str, T]:
     return {name: value for name, value in by_job.items() if name == job}

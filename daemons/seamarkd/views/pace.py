@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from seamark._base.shell import seamark_command
-from seamark.protocol.messages import Slowness
+from seamark._protocol.messages import Slowness
 from seamarkd.views.text import date_and_time
 
 

@@ -7,7 +7,7 @@ from itertools import compress
 
 from seamark._base.shortening import size_in_words
 from seamark._base.urls import is_url
-from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
+from seamark._protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, SILENT_HOST, JobStatus, Protection, Wait
 from seamarkd.common.counts import counted
 from seamarkd.views.checks import difference_of
 from seamarkd.views.pace import describe_slowness, has_changed, step_time

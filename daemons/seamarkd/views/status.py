@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from seamark._base.shortening import without_whole_list
-from seamark.protocol.codec import Reason
-from seamark.protocol.legacy import FIRST
-from seamark.protocol.messages import (
+from seamark._protocol.codec import Reason
+from seamark._protocol.legacy import FIRST
+from seamark._protocol.messages import (
     IS_QUEUED,
     IS_RUNNING,
     IS_STALLED,
@@ -67,15 +67,15 @@ REFUSALS = {
 }
 """Descriptions of the reasons for which daemons reject peers."""
 
-Daemons: TypeAlias = tuple[CoordinatorStatus | str, LighthouseStatus | str]
+type Daemons = tuple[CoordinatorStatus | str, LighthouseStatus | str]
 """The coordinator's and the lighthouse's status. An error message replaces a missing response."""
-Severity: TypeAlias = Literal["problem", "warning", "note", "remark"]
+type Severity = Literal["problem", "warning", "note", "remark"]
 """The severity of a finding.
 
 A problem causes a nonzero exit code. A warning describes a current condition and does not affect the exit code. A note
 is a message that a job reported at some point. A remark is informational.
 """
-Health: TypeAlias = Literal["good", "warn", "bad"]
+type Health = Literal["good", "warn", "bad"]
 """The health of a node. ``warn`` means that it is draining or has left cleanly."""
 
 

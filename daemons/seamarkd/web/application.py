@@ -19,7 +19,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from seamark.protocol.messages import CoordinatorStatus, JobDetails
+from seamark._protocol.messages import CoordinatorStatus, JobDetails
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.accounts import Accounts
 from seamarkd.views.status import assess

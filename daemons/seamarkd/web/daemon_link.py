@@ -5,20 +5,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import zmq
 
-from seamark.protocol.codec import ProtocolError
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import Message, Refused, StatusRequest
-from seamark.protocol.sockets import connect, make_socket
+from seamark._protocol.codec import ProtocolError
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
+from seamark._protocol.sockets import connect, make_socket
 from seamarkd.config.addresses import connectable
-from seamarkd.remote.client import REPEAT_INTERVAL, Status, with_real_version
+from seamarkd.remote.client import REPEAT_INTERVAL, with_real_version
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel
-
-T = TypeVar("T", bound=Message)
 
 
 class DaemonLink:
@@ -42,7 +40,7 @@ class DaemonLink:
         self._is_closed = True
         self._channel.close()
 
-    async def ask(self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
+    async def ask[T: Message](self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
         """Sends a request, resending it periodically until the reply arrives, and returns the reply.
 
         Raises:
@@ -68,7 +66,9 @@ class DaemonLink:
             del self._waiting[request]
         raise UnreachableError(f"no answer at {self._address} within {timeout:g} s")
 
-    async def status(self, answer: type[Status], timeout: float) -> Status | str:
+    async def status[Status: (CoordinatorStatus, LighthouseStatus)](
+        self, answer: type[Status], timeout: float
+    ) -> Status | str:
         """The status of the daemon, or the reason why there is none."""
         try:
             return with_real_version(await self.ask(StatusRequest, answer, timeout), self._release)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CLOSE,
     CONTINUED_WITHOUT,
     DIFFERS,

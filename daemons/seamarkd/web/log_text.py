@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import LogPiece
+from seamark._protocol.messages import LogPiece
 from seamarkd.views.text import COLOUR, printable
 
 PIECE = 32_768

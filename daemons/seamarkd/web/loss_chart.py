@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
+from seamark._protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 from seamarkd.web.step_chart import HEIGHT, WIDTH, Line
 
 FIRST, AGAIN = ("first", "first pass"), ("again", "repeated after a resume")

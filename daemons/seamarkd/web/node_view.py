@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, NodeEvent, NodeStatus
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, NodeEvent, NodeStatus
 from seamarkd.views.status import NodeRow, assess
 from seamarkd.web.tones import Tone
 

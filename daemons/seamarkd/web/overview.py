@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import UNDECIDED, CoordinatorStatus, JobDetails, LighthouseStatus
+from seamark._protocol.messages import UNDECIDED, CoordinatorStatus, JobDetails, LighthouseStatus
 from seamarkd.common.counts import counted
 from seamarkd.common.detectors import is_bad_step
 from seamarkd.common.jobs import ENDED, FAILED_STATES, first_line

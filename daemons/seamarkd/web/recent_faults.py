@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from seamark.protocol.messages import RANKS, UNDECIDED, Event, Failure, FailureEvent, Incident, JobStatus, Snapshot
+from seamark._protocol.messages import RANKS, UNDECIDED, Event, Failure, FailureEvent, Incident, JobStatus, Snapshot
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.older_releases import coded_status, with_outcomes

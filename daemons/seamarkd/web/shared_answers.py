@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 KEPT = 256
 SHARE = 20
 """A reply stays cached for this multiple of its latency, so that large clusters are queried less often."""
@@ -62,7 +61,7 @@ class SharedAnswers:
     def __init__(self) -> None:
         self._answers: dict[Hashable, _Answer] = {}
 
-    async def get(
+    async def get[T](
         self, question: Hashable, valid_for: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
     ) -> T:
         """Returns the reply cached under ``question``, calling ``ask`` if it is missing or has expired.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import Literal, NamedTuple
 
-from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, CurvePoint, Pace
+from seamark._protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, CurvePoint, Pace
 from seamarkd.views.pace import step_time
 
 WIDTH, HEIGHT = 1_000, 100

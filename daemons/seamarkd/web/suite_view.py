@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.messages import (
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.messages import (
     CoordinatorStatus,
     Event,
     EventBeat,
@@ -38,7 +38,7 @@ from seamark.protocol.messages import (
     Snapshot,
     SnapshotRequest,
 )
-from seamark.protocol.sockets import connect, make_socket
+from seamark._protocol.sockets import connect, make_socket
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import on_one_clock
 from seamarkd.config.settings import Settings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from seamark.protocol.keys import Key
+from seamark._protocol.keys import Key
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.directories import standalone_directory
 from seamarkd.config.settings import Settings

@@ -6,7 +6,7 @@ import time
 from datetime import date, timedelta
 from typing import NamedTuple
 
-from seamark.protocol.messages import FaultCost
+from seamark._protocol.messages import FaultCost
 from seamarkd.views.accounts import Accounts, Group, by_day, grouped, newest
 
 CHART_ORDER = ("productive", "checkpointing", "starting", "waiting", "recovering", "repeating")

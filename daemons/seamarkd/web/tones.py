@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
-from seamark.protocol.messages import JobStatus
+from seamark._protocol.messages import JobStatus
 from seamarkd.common.jobs import ENDED, FAILED_STATES
 from seamarkd.views.checks import difference_of
 from seamarkd.views.protection import warnings
 from seamarkd.views.status import job_problem
 
-Tone: TypeAlias = Literal["bad", "warn", "good", "quiet"]
+type Tone = Literal["bad", "warn", "good", "quiet"]
 TONES: tuple[Tone, ...] = ("bad", "warn", "good", "quiet")
 """All severity levels, most severe first."""
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from programs.mock_nodes import node_name
-from seamark.checkpointing.marks import Marker
-from seamark.protocol.messages import Cause, Failure, Incident, JobStatus, StoreAddress, SubmitJob
+from seamark._checkpoint_files.marks import Marker
+from seamark._protocol.messages import Cause, Failure, Incident, JobStatus, StoreAddress, SubmitJob
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord

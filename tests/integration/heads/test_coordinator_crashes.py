@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from programs.lease_many import failures
-from seamark.protocol.messages import ShardDecision
+from seamark._protocol.messages import ShardDecision
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only

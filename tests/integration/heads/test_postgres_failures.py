@@ -16,7 +16,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset, StoreAddress
+from seamark._protocol.messages import Dataset, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState

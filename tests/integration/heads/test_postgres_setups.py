@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset
+from seamark._protocol.messages import Dataset
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.database import database
 from seamarkd.config.loading import load

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import seamark
-from seamark.protocol.messages import LighthouseStatus
+from seamark._protocol.messages import LighthouseStatus
 from seamarkd import lighthouse
 from seamarkd.remote.client import ask_one
 from support.suite import free_ports

@@ -18,11 +18,11 @@ import pytest
 import zmq
 
 from seamark._base.environment import STORE_OFFSET
-from seamark.monitor.launch import LIGHTHOUSE_OFFSET
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.keys import own
-from seamark.protocol.messages import Beat, LighthouseStatus, Refused, StatusRequest
-from seamark.protocol.sockets import connect, make_socket
+from seamark._monitor.launch import LIGHTHOUSE_OFFSET
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.keys import own
+from seamark._protocol.messages import Beat, LighthouseStatus, Refused, StatusRequest
+from seamark._protocol.sockets import connect, make_socket
 from seamarkd.remote.client import ask_one
 from seamarkd.runtime.job_ports import candidates
 from support.keyring import keyring

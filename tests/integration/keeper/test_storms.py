@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from seamark.protocol.messages import LighthouseStatus, StatusRequest
+from seamark._protocol.messages import LighthouseStatus, StatusRequest
 from seamarkd.remote.client import DaemonClient
 from support.standalone import EVERY, STEPS, wait_for
 from support.suite import Suite, small_disk, suite

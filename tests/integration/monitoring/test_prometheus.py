@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from programs.mock_nodes import node_name
-from seamark.protocol.messages import JobStatus, SubmitJob
+from seamark._protocol.messages import JobStatus, SubmitJob
 from seamarkd.remote.client import DaemonClient
 from support.checkout import ROOT
 from support.job_specs import job_spec

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from programs.mock_nodes import node_name
-from seamark.protocol.messages import JobStatus, SubmitJob
+from seamark._protocol.messages import JobStatus, SubmitJob
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import DaemonClient
 from seamarkd.web.live import MOST

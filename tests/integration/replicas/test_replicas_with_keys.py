@@ -13,9 +13,9 @@ import torch
 import zmq
 
 import seamark
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.keys import Key, KeysError, own, revoke
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.keys import Key, KeysError, own, revoke
+from seamark._protocol.messages import (
     VERSION,
     FailureEvent,
     LighthouseStatus,
@@ -23,7 +23,7 @@ from seamark.protocol.messages import (
     StateAddress,
     StateAddressRequest,
 )
-from seamark.protocol.sockets import connect, make_socket, new_pair
+from seamark._protocol.sockets import connect, make_socket, new_pair
 from seamarkd.lighthouse import Served, serve
 from seamarkd.remote.client import ask_one
 from support.keyring import keyring

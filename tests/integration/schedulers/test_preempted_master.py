@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from seamark.protocol.messages import ALL_RESTARTED
+from seamark._protocol.messages import ALL_RESTARTED
 from support.host_commands import IN_POD, finish, hosts_of_a_job, said
 from support.installations import Installation
 from support.released import released_wheel

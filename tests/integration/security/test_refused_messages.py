@@ -13,9 +13,9 @@ import zmq
 from msgspec import convert, inspect
 from msgspec.structs import fields
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.keys import Key, own
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.keys import Key, own
+from seamark._protocol.messages import (
     TYPES,
     BeatAnswer,
     JobStatus,
@@ -25,8 +25,8 @@ from seamark.protocol.messages import (
     SnapshotRequest,
     StatusRequest,
 )
-from seamark.protocol.messages import Beat as NodeBeat
-from seamark.protocol.sockets import make_socket, new_pair
+from seamark._protocol.messages import Beat as NodeBeat
+from seamark._protocol.sockets import make_socket, new_pair
 from support.keyed_peers import Peer, counts, not_allowed
 from support.standalone import EVERY, wait_for
 from support.suite import Suite, suite

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from seamark.protocol.keys import read
+from seamark._protocol.keys import read
 from support.spot_machines import Machine, saved_steps
 from support.standalone import TORCH, Run, descendants_of, standalone, wait_for
 from support.suite import Suite, suite

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.codec import decode
-from seamark.protocol.keys import Key, own, write
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode
+from seamark._protocol.keys import Key, own, write
+from seamark._protocol.messages import (
     Beat,
     BeatAnswer,
     DrainNode,
@@ -24,7 +24,7 @@ from seamark.protocol.messages import (
     NodeHello,
     StopJob,
 )
-from seamark.protocol.sockets import new_pair
+from seamark._protocol.sockets import new_pair
 from seamarkd.views.status import REFUSALS
 from support.keyed_peers import Peer, counts, not_allowed
 from support.standalone import EVERY, descendants_of, wait_for
@@ -166,9 +166,9 @@ def refused_by(cluster: Suite, reason: str, *daemons: str) -> Callable[[], bool]
 
 WORKER = """
 import os, pathlib, time, zmq
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import DrainNode, JobSpec, StopJob, SubmitJob
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import DrainNode, JobSpec, StopJob, SubmitJob
+from seamark._protocol.sockets import make_socket
 
 spec = JobSpec("evil", ["x"], False, "python", "/", {}, 1, 1, 1, "replace", 0, "", "/tmp")
 commands = [StopJob(1, os.environ["SEAMARK_JOB"], "me"), DrainNode(2, "host", "me"), SubmitJob(3, spec, "s")]

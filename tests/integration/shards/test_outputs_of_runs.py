@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import seamark
-from seamark.sharded.result_files import records
+from seamark._shards.result_files import records
 from support.checkout import ROOT
 from support.standalone import TORCH, Standalone, standalone, wait_for
 

@@ -16,8 +16,8 @@ from typing import Any
 import psutil
 import pytest
 
-from seamark.protocol.messages import CoordinatorStatus, MemberStatus
-from seamark.sharded.result_files import records
+from seamark._protocol.messages import CoordinatorStatus, MemberStatus
+from seamark._shards.result_files import records
 from seamarkd.remote.client import ask_one
 from support.checkout import ROOT
 from support.proofs import seeds

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from seamark.checkpointing.files import names_in, steps
+from seamark._checkpoint_files.files import names_in, steps
 from support.checkout import PROGRAMS
 from support.host_memories import destroy_memory, whole_steps
 from support.proofs import size

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import seamark
-from seamark.sharded.result_files import records
+from seamark._shards.result_files import records
 from support.checkout import ROOT
 from support.mixed_suites import DAEMONS, Mixed, install, mixed
 from support.proofs import size

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import zmq
 
-from seamark.protocol.messages import LighthouseStatus, StatusRequest
-from seamark.protocol.releases import VERSION
+from seamark._protocol.messages import LighthouseStatus, StatusRequest
+from seamark._protocol.releases import VERSION
 from seamarkd.config.loading import load
 from seamarkd.software import SOFTWARE
 from seamarkd.web.daemon_link import DaemonLink

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from seamark.verifying.guard import has_landlock
+from seamark._verifying.guard import has_landlock
 from support.proofs import size
 from support.standalone import wait_for
 from support.verifying import TRAININGS, verify, verifying

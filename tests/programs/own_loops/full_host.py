@@ -31,8 +31,8 @@ def stand_still_in(owner, name, mark):
 
 
 if "MARKS" in os.environ:
+    from seamark._checkpoint_files.streams import Streaming
     from seamark._storage.memory.copying import _FromHost
-    from seamark.checkpointing.streams import Streaming
 
     stand_still_in(_FromHost, "_copy_large", "copy")
     stand_still_in(Streaming, "write", "write")

@@ -19,7 +19,7 @@ import torch
 import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-import seamark.tracking.tracked  # noqa: F401 - as a keeper does
+import seamark._tracking.tracked  # noqa: F401 - as a keeper does
 from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._engine import pacing
@@ -61,8 +61,8 @@ def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_jo
     count_moments(kill_at)
     around = contextlib.nullcontext()
     if resumes:
+        from seamark._auto.install import fork_server as hooks
         from seamark.integrations import auto_resume
-        from seamark.integrations.own_loops import hooks
 
         os.environ[AUTO_RESUME] = host_memory().id
         auto_resume.install()

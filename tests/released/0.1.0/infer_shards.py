@@ -23,7 +23,7 @@ from pathlib import Path
 import torch
 
 import seamark
-from seamark.sharding import Batch, Shard
+from seamark import Batch, Shard
 
 DATASET = "files"
 

@@ -17,10 +17,10 @@ from typing import Any
 
 import msgspec
 
-from seamark.protocol import cause_codes
-from seamark.protocol.authority import Receiver, Role, refusal
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol import cause_codes
+from seamark._protocol.authority import Receiver, Role, refusal
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     RANKS,
     Beat,
     BeatAnswer,

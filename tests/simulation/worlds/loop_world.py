@@ -22,9 +22,8 @@ import pytest
 from numpy.typing import NDArray
 
 import seamark
-from seamark import shard_dataset, sharding
 from seamark._base.environment import WorkerEnvironment
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CheckpointShard,
     CompleteShard,
     Message,
@@ -34,9 +33,10 @@ from seamark.protocol.messages import (
     ShardRequest,
     ShardsPage,
 )
-from seamark.runtime_config import RuntimeConfig
-from seamark.sharded import leases, results
-from seamark.sharding import Line
+from seamark._runtime_config import RuntimeConfig
+from seamark._shards import dataset as shard_dataset
+from seamark._shards import failure_reports, leases, results
+from seamark._shards.requests import Line
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.ledger import ShardState
@@ -131,7 +131,7 @@ class Worker:
         except BaseException as error:
             self.error = error
             # As the hook does that ``watch_exceptions`` sets.
-            sharding.report_exception(error)
+            failure_reports.report_exception(error)
         self.ended = True
         self._over.release()
 
@@ -213,7 +213,7 @@ class LoopWorld:
         self._counted_requests: set[int] = set()
         patch.setattr(leases, "WorkerEnvironment", SimpleNamespace(read=lambda: self.running.who))
         patch.setattr(leases, "Line", type("Line", (LoopLine,), {"world": self}))
-        patch.setattr(sharding, "watch_exceptions", lambda: None)
+        patch.setattr(failure_reports, "watch_exceptions", lambda: None)
         patch.setattr(leases, "_open", [])
         patch.setattr(shard_dataset, "_trainers", {})
         patch.setattr(shard_dataset, "get_worker_info", lambda: SimpleNamespace(id=self.reader))

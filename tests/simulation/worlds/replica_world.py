@@ -18,8 +18,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     REPLICAS,
     BeatAnswer,
     Cause,
@@ -40,8 +40,8 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
     ReplicaWithdraw,
 )
-from seamark.replicas.manager_rules import ManagerCore, ManagerSettings, Reconnect, ToLighthouse, ToRank
-from seamark.replicas.plan import compute_plan, next_commit
+from seamark._replicas.manager_rules import ManagerCore, ManagerSettings, Reconnect, ToLighthouse, ToRank
+from seamark._replicas.plan import compute_plan, next_commit
 from seamarkd.common.effects import ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.replicas import ReplicaGroup, ReplicaOptions

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CheckpointShard,
     CompletedShard,
     CompleteShard,
@@ -25,7 +25,7 @@ from seamark.protocol.messages import (
     ShardLease,
     ShardRequest,
 )
-from seamark.runtime_config import RuntimeConfig
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.ledger import Ledger, ShardRow, ShardState

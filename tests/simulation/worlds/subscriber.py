@@ -10,9 +10,9 @@ import random
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from seamark.listening.tracker import EventsLost, FailureTracker
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._listener.tracker import EventsLost, FailureTracker
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     Event,
     EventBeat,
     FailureEvent,

@@ -8,9 +8,8 @@ import signal
 import msgspec
 import pytest
 
-from seamark._worker.activity.progress import InHand
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     Acknowledged,
     Cause,
     Completed,
@@ -45,6 +44,7 @@ from seamark.protocol.messages import (
     WorkersStopped,
     WorkerStarted,
 )
+from seamark._worker.activity.progress import InHand
 from seamarkd.agent.actions.recovery import stopped_since
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import (

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol.messages import CpuBinding, Slot
+from seamark._protocol.messages import CpuBinding, Slot
 from seamarkd.agent.actions import start_workers
 from seamarkd.agent.host.binding import (
     Cpu,

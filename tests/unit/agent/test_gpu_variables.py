@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Slot
+from seamark._protocol.messages import Slot
 from seamarkd.agent.actions.start_workers import environment
 from seamarkd.config.slots import AMD_VARIABLES, AgentGpus, agent_gpus
 from support.agent_bench import NOW, Bench, moved, roster, spec

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from seamark.protocol.messages import Slot
+from seamark._protocol.messages import Slot
 from seamarkd.agent.host import log_limits
 from seamarkd.agent.host.log_files import log_path, log_tail, outdated, remove_outdated
 from seamarkd.agent.host.log_limits import BLOCK, LogWatch, bytes_to_free, shorten

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import LOG_PIECE, ListLogs, LogList, LogPiece, ReadLog
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import LOG_PIECE, ListLogs, LogList, LogPiece, ReadLog
 from seamarkd.agent.actions.answer_logs import answer_to
 from seamarkd.agent.host.log_limits import shorten
 from seamarkd.agent.host.log_reading import OTHERS_LISTED

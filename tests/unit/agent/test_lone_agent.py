@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     AbortJob,
     Acknowledged,
     JobAborted,

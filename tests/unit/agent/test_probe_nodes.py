@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from seamark.protocol.messages import ProbeNodes
+from seamark._protocol.messages import ProbeNodes
 from seamarkd.agent.actions.probe_nodes import unreachable
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Probe, ToCoordinator, ToLighthouse

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import LastQuorum, MemberStarted, Message, WorkerStarted
+from seamark._protocol.messages import LastQuorum, MemberStarted, Message, WorkerStarted
 from seamarkd.agent.rules.effects import Remember, ToCoordinator, ToLighthouse
 from seamarkd.agent.rules.reports import RESEND_INTERVAL, Reports
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Beat,
     JobSignalled,
     Message,

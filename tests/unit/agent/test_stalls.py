@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from seamark._protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED
 from seamark._worker.activity.progress import Activity, OpenSection, Phase, Timeouts
-from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED
 from seamarkd.agent.actions.effort import Use, computes
 from seamarkd.agent.rules.hang import HangWatch, Reading
 

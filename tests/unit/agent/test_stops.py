@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from seamark._base.oom_kills import OomKills
-from seamark.protocol.messages import PrepareJob, StopWorkers, WorkersStopped
+from seamark._protocol.messages import PrepareJob, StopWorkers, WorkersStopped
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_client import KeeperClient

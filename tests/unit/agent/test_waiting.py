@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import BeatAnswer, PrepareJob
+from seamark._protocol.messages import BeatAnswer, PrepareJob
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import SaveWhileWaiting
 from support.job_specs import job_spec

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     DrainNode,
     KeepWarm,
     PrepareJob,

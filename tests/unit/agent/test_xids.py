@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import WorkerExited
+from seamark._protocol.messages import WorkerExited
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host import availability
 from seamarkd.agent.host.xids import XidWatch, own_addresses, xid_problem

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.health import Finding
 from seamarkd.cli.checks import host
 from seamarkd.cli.checks.check import Check

@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from seamark.protocol.messages import REPLICAS, Replica
+from seamark._protocol.messages import REPLICAS, Replica
 from seamarkd.cli.show.events import NO_TIME, Printer
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.remote.event_reader import EventReader

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import CoordinatorStatus, JobStatus, Message, Slowness
+from seamark._protocol.messages import CoordinatorStatus, JobStatus, Message, Slowness
 from seamarkd.cli.run import follower
 from seamarkd.cli.run.follower import SIGNALS, Follower
 from seamarkd.common.last_lines import GOES_ON

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol import setting_sources
-from seamark.protocol.setting_sources import host_file
+from seamark._protocol import setting_sources
+from seamark._protocol.setting_sources import host_file
 from seamarkd.cli.suite import installation
 from seamarkd.cli.suite.installation import save
 from seamarkd.cli.suite.written_files import remove, write

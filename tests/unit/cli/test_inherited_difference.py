@@ -2,7 +2,7 @@
 
 import pytest
 
-from seamark.protocol.messages import DIFFERS, ResumeCheck, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, ResumeCheck, ResumeVerdict
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.views.accounts import Accounts
 

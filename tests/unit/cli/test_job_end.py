@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol import messages
-from seamark.protocol.messages import AbortJob, JobProgress, JobStatus, Note, StopJob, SubmitJob, WorkerExited
+from seamark._protocol import messages
+from seamark._protocol.messages import AbortJob, JobProgress, JobStatus, Note, StopJob, SubmitJob, WorkerExited
 from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
 from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.common.older_releases import coded_status

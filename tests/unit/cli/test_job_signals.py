@@ -9,8 +9,8 @@ from types import FrameType
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.codec import encode
-from seamark.protocol.messages import INTERRUPTED_BY_USER, OTHER_END, JobSignalled, Message, SignalJob, StopJob
+from seamark._protocol.codec import encode
+from seamark._protocol.messages import INTERRUPTED_BY_USER, OTHER_END, JobSignalled, Message, SignalJob, StopJob
 from seamarkd.cli.run.job_signals import (
     KILL_AFTER,
     MAX_IGNORED,

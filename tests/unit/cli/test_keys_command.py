@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from seamark.protocol.keys import AllowList, read
+from seamark._protocol.keys import AllowList, read
 from seamarkd.cli.keys import keys as keys_group
 from seamarkd.errors import StateError
 

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol.messages import Cause, Failure, Incident
+from seamark._protocol.messages import Cause, Failure, Incident
 from seamarkd.agent.host import log_reading
 from seamarkd.agent.host.log_limits import shorten
 from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files, start_of_last

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Cause, Failure, Incident, Member, Stamps
+from seamark._protocol.messages import Cause, Failure, Incident, Member, Stamps
 from seamarkd.cli.show.perfetto import trace, write_trace
 from seamarkd.common.timeline import on_one_clock, segments, total
 from seamarkd.remote.errors import CommandError

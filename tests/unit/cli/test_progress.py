@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
     DIFFERS,
     IDENTICAL,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import JobStatus, ReadLog
-from seamark.protocol.messages.logs import STREAM_CHANGES
+from seamark._protocol.messages import JobStatus, ReadLog
+from seamark._protocol.messages.logs import STREAM_CHANGES
 from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import BLOCK, punch_hole
 from seamarkd.agent.host.log_reading import read_piece

@@ -2,7 +2,7 @@
 
 import pytest
 
-from seamark.protocol.default_addresses import own_addresses
+from seamark._protocol.default_addresses import own_addresses
 from seamarkd.config.default_suite import has_no_suite
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import SettingsError

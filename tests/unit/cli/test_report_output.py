@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from seamark.protocol.messages import FaultCost, JobTime
+from seamark._protocol.messages import FaultCost, JobTime
 from seamarkd.cli.show.report import from_this_host, report
 from seamarkd.cli.show.report_output import as_csv, as_csv_text, as_json, as_tables
 from seamarkd.common.json_records import to_json

@@ -9,8 +9,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from seamark.protocol.messages import FailurePattern
-from seamark.runtime_config import RuntimeConfig
+from seamark._protocol.messages import FailurePattern
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.cli.main import cli
 from seamarkd.cli.run.runtime_file import read_runtime
 from seamarkd.cli.verify.command import verify

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import DatasetStatus
+from seamark._protocol.messages import DatasetStatus
 from seamarkd.cli.run.shard_progress import ShardProgress, time_left
 
 

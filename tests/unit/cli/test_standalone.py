@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import StoreAddress
+from seamark._protocol.messages import StoreAddress
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.loading import host_watch_settings
 from seamarkd.config.settings import SettingsError

@@ -8,7 +8,7 @@ import json
 from msgspec.structs import replace
 from rich.console import Console
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     NodeStatus,
 )

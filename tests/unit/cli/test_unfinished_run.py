@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import Dataset, StoreAddress
+from seamark._protocol.messages import Dataset, StoreAddress
 from seamarkd.cli.run.command import default_name
 from seamarkd.cli.run.unfinished_run import unfinished_run
 from seamarkd.coordinator.model.effects import Persist

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import CoordinatorStatus, NodeStatus
+from seamark._protocol.messages import CoordinatorStatus, NodeStatus
 from seamarkd.cli.suite import up
 from seamarkd.config.loading import load
 from seamarkd.remote.errors import CommandError

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from seamark.protocol.messages import Cause, Failure, Incident, ShardDecision, Stamps
+from seamark._protocol.messages import Cause, Failure, Incident, ShardDecision, Stamps
 from seamarkd.cli.show.history import History, Target
 from seamarkd.cli.show.why import TargetParam
 from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents

@@ -48,7 +48,7 @@ def client(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Iterator[RankMonito
     monkeypatch.setenv("WORLD_SIZE", "1")
     page = ProgressPage.from_env()
     monkeypatch.setattr("seamark.fault_tolerance.worker_page", lambda incarnation: page)
-    monkeypatch.setattr("seamark.sections._page", lambda pid: page)
+    monkeypatch.setattr("seamark._worker.activity.sections._page", lambda pid: page)
     made = RankMonitorClient()
     made.init_workload_monitoring(num_warmup_iters=1)
     yield made

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.listening import tracker
-from seamark.listening.tracker import ABSENT_BEATS, EventsLost, FailureTracker
-from seamark.protocol.messages import (
+from seamark._listener import tracker
+from seamark._listener.tracker import ABSENT_BEATS, EventsLost, FailureTracker
+from seamark._protocol.messages import (
     RANKS,
     REPLICAS,
     Cause,

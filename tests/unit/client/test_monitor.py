@@ -14,12 +14,12 @@ from collections.abc import Mapping
 import pytest
 
 from seamark._base.system_calls import pidfd_open
+from seamark._monitor.backoff import MAX_SHORT_LIVES, SHORT_LIFE
+from seamark._monitor.launch import LaunchedRank, MonitorError
+from seamark._monitor.monitor import Monitor, _Child
+from seamark._monitor.slurm import SPAN, first_host, master_port
 from seamark._worker.activity import progress
 from seamark.autorestart import Lives, fork_and_monitor
-from seamark.monitor.backoff import MAX_SHORT_LIVES, SHORT_LIFE
-from seamark.monitor.launch import LaunchedRank, MonitorError
-from seamark.monitor.monitor import Monitor, _Child
-from seamark.monitor.slurm import SPAN, first_host, master_port
 
 TORCHRUN = {
     "RANK": "5",
@@ -206,7 +206,7 @@ def test_missing_or_contradictory_launcher_variables_are_refused(change: dict[st
 def test_only_a_job_of_one_host_needs_no_keys_on_a_host_with_a_network_address(
     environ: dict[str, str], master: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("seamark.monitor.launch.source_towards", lambda address: address)
+    monkeypatch.setattr("seamark._monitor.launch.source_towards", lambda address: address)
     environ = environ | {"MASTER_ADDR": "10.9.0.1"}
     if master is None:
         with pytest.raises(MonitorError, match="would be unencrypted"):

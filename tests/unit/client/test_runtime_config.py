@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import seamark
-from seamark import runtime_config
-from seamark.runtime_config import FIELDS, LIMITS, RuntimeConfig
+from seamark import _runtime_config as runtime_config
+from seamark._runtime_config import FIELDS, LIMITS, RuntimeConfig
 
 FLOATS = [name for name, field in FIELDS.items() if field.type is float]
 INTS = [name for name, field in FIELDS.items() if field.type is int]

@@ -12,8 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 import seamark
-from seamark import sections
-from seamark._worker.activity import progress
+from seamark._worker.activity import progress, sections
 from seamark._worker.activity.progress import MAX_SECTIONS, PROGRESS_FD, Phase, ProgressPage, Timeouts
 from seamark._worker.hangs.signs_of_life import Signs, interval
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol import setting_sources
+from seamark._protocol import setting_sources
 from seamarkd.config.loading import load
 from seamarkd.config.metrics_address import metrics_endpoint_of
 from seamarkd.config.settings import SettingsError

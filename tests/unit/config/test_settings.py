@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from seamark.protocol import setting_sources
+from seamark._protocol import setting_sources
 from seamarkd.config.loading import load
 from seamarkd.config.settings import ADDRESSES, Settings, SettingsError
 from support.checkout import ROOT
@@ -347,6 +347,6 @@ def test_a_file_without_addresses_loads_while_a_suite_with_two_heads_runs(
         "SEAMARK_COORDINATOR_DATABASE": "postgresql://db/seamark",
         "SEAMARK_SECURITY_INSECURE": "true",
     }
-    monkeypatch.setattr("seamark.protocol.own_cluster.environment_of_running", lambda run, state: heads)
+    monkeypatch.setattr("seamark._protocol.own_cluster.environment_of_running", lambda run, state: heads)
     file = written(tmp_path, "[agent]\nslots = 2\n")
     assert load(file, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).coordinator.address.startswith("ipc://")

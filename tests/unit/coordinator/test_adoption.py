@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Roster, Slot
+from seamark._protocol.messages import Roster, Slot
 from seamarkd.coordinator.handlers.adoption import (
     ABSENCE_PATIENCE,
     ENDED_UNSEEN,

@@ -16,11 +16,9 @@ from seamark._base.shortening import run_with
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._objects.outages import unreachable
 from seamark._objects.store import BucketUnreachableError, StoreError, abort_after, text_of
-from seamark._worker.connection.notices import advice_of
-from seamark._worker.errors.error_report import describe
-from seamark.protocol import cause_codes, legacy
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol import cause_codes, legacy
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     AbortJob,
     BucketReport,
     Cause,
@@ -39,6 +37,8 @@ from seamark.protocol.messages import (
     WorkerExited,
     advice,
 )
+from seamark._worker.connection.notices import advice_of
+from seamark._worker.errors.error_report import describe
 from seamarkd.common.detectors import bad_step_in, code_of, is_own
 from seamarkd.common.older_releases import coded_abort, coded_note
 from seamarkd.common.worker_exits import exit_cause

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from seamark.protocol.messages import JobStatus, NodeHello, Refused, StopJob, SubmitJob
+from seamark._protocol.messages import JobStatus, NodeHello, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import LATE
 from seamarkd.coordinator.core import Coordinator
@@ -128,7 +128,7 @@ def test_the_refusal_of_another_command_names_the_cure() -> None:
         ("train.py a.yaml", "train.py b.yaml", SCRIPT),
         ("train.py", "train.py --resume", SCRIPT),
         ("/a/train.py", "/a/eval.py", SCRIPT),
-        ("seamark.program ./train.sh", "seamark.program ./eval.sh", SCRIPT),
+        ("seamark._program ./train.sh", "seamark._program ./eval.sh", SCRIPT),
     ],
 )
 def test_commands_match_if_their_script_and_arguments_agree_apart_from_host_specifics(

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from seamark._base.environment import DRILL, DrillStage
-from seamark.protocol.messages import DrillReport, SharedState, WorkerExited
+from seamark._protocol.messages import DrillReport, SharedState, WorkerExited
 from seamarkd.common.detectors import is_planned
 from seamarkd.coordinator.model.failures.drill import ENDED_FIRST
 from seamarkd.coordinator.model.jobs.record import JobRecord, record, restored

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import JobProgress, WorkerExited
+from seamark._protocol.messages import JobProgress, WorkerExited
 from seamarkd.common.worker_exits import NOT_STARTED
 from support.coordinator_bench import Bench
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import Beat, JobProgress, NodeHello, StopJob, StopWorkers
+from seamark._protocol.messages import Beat, JobProgress, NodeHello, StopJob, StopWorkers
 from seamarkd.common.hardware_signs import UNCHECKED
 from support.coordinator_bench import Bench
 

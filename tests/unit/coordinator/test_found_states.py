@@ -1,7 +1,7 @@
 """The last lines of a job that ends before its ranks have looked into the checkpoint directory."""
 
-from seamark.protocol.authority import refusal
-from seamark.protocol.messages import FollowJob, FoundStates, SaveReport, StopJob
+from seamark._protocol.authority import refusal
+from seamark._protocol.messages import FollowJob, FoundStates, SaveReport, StopJob
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
 from seamarkd.coordinator.model.jobs.record import record, restored
 from seamarkd.coordinator.model.jobs.status import status

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from seamark._worker.hangs.timeouts import MORE_TIME
-from seamark.failures.repeats import after, may_pass
-from seamark.protocol.messages import (
+from seamark._failures.repeats import after, may_pass
+from seamark._protocol.messages import (
     RANKS,
     Cause,
     Failure,
@@ -26,6 +25,7 @@ from seamark.protocol.messages import (
     WorkerRegistered,
     WorkerStarted,
 )
+from seamark._worker.hangs.timeouts import MORE_TIME
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE
 from seamarkd.common.last_lines import NO_PROGRESS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import SubmitJob
+from seamark._protocol.messages import SubmitJob
 from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from seamark.protocol.messages import CodeAccepted, JobCode, PrepareJob, StopWorkers, StoreReady
+from seamark._protocol.messages import CodeAccepted, JobCode, PrepareJob, StopWorkers, StoreReady
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.code import MIXED, MOST_FILE_NOTES
 from support.coordinator_bench import STORE, Bench, restarted, start_all

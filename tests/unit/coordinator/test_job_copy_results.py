@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import FollowJob, JobStatus, Message, Refused, StopJob, SubmitJob
+from seamark._protocol.messages import FollowJob, JobStatus, Message, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lifecycle import LAST_COPY_TIMEOUT

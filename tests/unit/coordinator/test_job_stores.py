@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     NodeHello,
     PrepareFailed,

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from harness.simulated_hosts import SimulatedHosts
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     IN_MEMORY,
     Acknowledged,
     NodeHello,

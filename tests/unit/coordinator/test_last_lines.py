@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from seamark.protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
+from seamark._protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
 from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, saved_lines
 from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line

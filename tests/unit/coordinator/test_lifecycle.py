@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 
-from seamark.protocol.messages import JobSpec
+from seamark._protocol.messages import JobSpec
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.lifecycle import TRANSITIONS, change_state
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import Beat, NodeHello, Refused, Welcome
+from seamark._protocol.messages import Beat, NodeHello, Refused, Welcome
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.nodes.name_claims import HELD, HELD_AGAINST_REFUSED, SHOWN

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     ALL_RESTARTED,
     OVERTAKEN,
     RANKS,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import ErrorReport, Note
+from seamark._protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import with_half_batch
 from seamarkd.common.last_lines import LESS_MEMORY, for_older_commands
 from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors, with_smaller_batch

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark._base.environment import LEAVE_SLOW_HOSTS
-from seamark.protocol.messages import JobProgress, PaceRequest, StepTime
+from seamark._protocol.messages import JobProgress, PaceRequest, StepTime
 from support.driven_cluster import DrivenCluster
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     Beat,
     FailureEvent,

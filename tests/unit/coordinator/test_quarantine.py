@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from seamark._engine.bad_steps.verdicts import BadStep
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     Cause,
     DrainNode,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import StopJob, SubmitJob, WorkersStopped
+from seamark._protocol.messages import StopJob, SubmitJob, WorkersStopped
 from support.coordinator_bench import Bench, spec
 
 

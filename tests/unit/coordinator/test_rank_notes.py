@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import OTHER_NOTE, Note, NoteSender
+from seamark._protocol.messages import OTHER_NOTE, Note, NoteSender
 from seamarkd.cli.run.progress import NOTE_WAIT, Notes
 from seamarkd.common.rank_notes import joined
 from seamarkd.coordinator.model.jobs.notes import add_note_of_rank

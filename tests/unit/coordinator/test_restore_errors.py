@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import ErrorReport, Note
+from seamark._protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import command_line, with_options
 from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors, Suspicion, why_no_restart, with_cures
 from seamarkd.coordinator.model.training.saves import GOES_ON

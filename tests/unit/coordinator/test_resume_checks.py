@@ -6,7 +6,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CLOSE,
     DIFFERS,
     IDENTICAL,

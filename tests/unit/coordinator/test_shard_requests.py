@@ -8,7 +8,7 @@ import random
 import msgspec
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Cause,
     CheckpointShard,
     CompleteShard,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     IN_COLLECTIVE,
     Acknowledged,
     Beat,

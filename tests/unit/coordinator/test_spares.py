@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     Beat,
     DrainNode,
@@ -29,8 +29,6 @@ from seamarkd.coordinator.handlers.spares import RETRY_AFTER, REVIEW_INTERVAL
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.nodes.spares import MOST_JOBS, choose, wanted
 from support.coordinator_bench import STORE, Bench, lose_node, places, restarted, spec, start_all
-
-T = TypeVar("T", bound=Message)
 
 
 class Cluster(Bench):
@@ -74,7 +72,7 @@ class Cluster(Bench):
         self.said = [*said, *self.report(node, staying=True)]
         return answer.note
 
-    def sent(self, kind: type[T]) -> dict[str, T]:
+    def sent[T: Message](self, kind: type[T]) -> dict[str, T]:
         sends = (effect for effect in self.said if isinstance(effect, Send))
         return {send.to.decode(): send.message for send in sends if isinstance(send.message, kind)}
 

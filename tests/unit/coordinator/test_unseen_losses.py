@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     EventBeat,
     Message,
     NodeHello,

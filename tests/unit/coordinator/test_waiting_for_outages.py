@@ -11,7 +11,7 @@ import pytest
 
 from seamark._base.job_settings import OUTAGE_TIMEOUT
 from seamark._objects.outages import unreachable
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     AbortJob,
     JobProgress,
     OutageReport,

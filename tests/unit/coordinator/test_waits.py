@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     COMPUTES,
     ELSEWHERE,
     IN_COLLECTIVE,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import RANKS, Cause, Failure, Member
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import RANKS, Cause, Failure, Member
 from seamarkd.lighthouse.events import MEMBERS_TOLD, RING, WHOLE_TEXTS, EventLog
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     RANKS,
     Cause,
     Completed,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     RANKS,
     AbortJob,
     Acknowledged,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import NodeHello, NodesProbed, ProbeNodes
+from seamark._protocol.messages import NodeHello, NodesProbed, ProbeNodes
 from seamarkd.common.effects import Effect, Probe, Send, Wake
 from seamarkd.lighthouse.nodes import AGENT_GRACE, BEAT_INTERVAL, PROBED_TOGETHER, RETURN_GRACE, NodeWatch
 from seamarkd.lighthouse.suspicion import SLOWER_BEATS

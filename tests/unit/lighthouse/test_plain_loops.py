@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import Cause, FailureEvent, MemberFaulted
+from seamark._protocol.messages import Cause, FailureEvent, MemberFaulted
 from support.lighthouse_bench import Bench
 
 

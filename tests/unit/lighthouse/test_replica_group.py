@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     BeatAnswer,
     Cause,
@@ -25,7 +25,6 @@ from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.replica_members import PUSH_AGAIN, SURELY_ALIVE
 from seamarkd.lighthouse.replicas import PROBE_AFTER, ReplicaGroup, ReplicaOptions
 
-T = TypeVar("T", bound=Message)
 TIMEOUT = 5.0
 
 
@@ -67,10 +66,10 @@ class Bench:
         self.now = now
         self.said = self.group.tick(now)
 
-    def sent(self, kind: type[T]) -> list[T]:
+    def sent[T: Message](self, kind: type[T]) -> list[T]:
         return [effect.message for effect in self.said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
-    def published(self, kind: type[T]) -> list[T]:
+    def published[T: Message](self, kind: type[T]) -> list[T]:
         return [
             effect.message for effect in self.said if isinstance(effect, Publish) and isinstance(effect.message, kind)
         ]

@@ -7,7 +7,7 @@ import socket
 import pytest
 import zmq
 
-from seamark.protocol.sockets import new_pair
+from seamark._protocol.sockets import new_pair
 from seamarkd.remote.zmtp_greeting import security_mechanism
 
 

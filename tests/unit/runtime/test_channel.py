@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import zmq
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import Acknowledged, Beat, IncidentsRequest, JobSignalled, Message, Refused, StopJob
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import Acknowledged, Beat, IncidentsRequest, JobSignalled, Message, Refused, StopJob
+from seamark._protocol.sockets import make_socket
 from seamarkd.runtime.channel import RUSH_DRAINS, Channel
 from seamarkd.runtime.unexpected import report_unexpected
 

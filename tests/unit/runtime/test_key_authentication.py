@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from zmq.utils.monitor import recv_monitor_message
 
 import seamarkd.lighthouse
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.keys import Key, own, revoke, write
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.keys import Key, own, revoke, write
+from seamark._protocol.messages import (
     Acknowledged,
     Cause,
     EventBeat,
@@ -35,7 +35,7 @@ from seamark.protocol.messages import (
     StatusRequest,
     Welcome,
 )
-from seamark.protocol.sockets import connect, make_socket, new_pair
+from seamark._protocol.sockets import connect, make_socket, new_pair
 from seamarkd.remote.client import ask_one
 from support.keyring import keyring
 from support.lighthouse_bench import roster
@@ -241,7 +241,7 @@ def test_revoking_a_key_cuts_off_its_open_connections_and_no_others(peers: Peers
 def test_keys_stay_valid_while_their_directory_is_missing(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
     socket = peers.dealer(own(peers.directory, "node", "a"))
     assert isinstance(ask(socket, hello("a")), Welcome)
-    with caplog.at_level(logging.WARNING, "seamark.protocol.keys"):
+    with caplog.at_level(logging.WARNING, "seamark._protocol.keys"):
         peers.directory.rename(peers.directory.with_name("away"))
         wait_for("it to be missed", lambda: "stay the same" in caplog.text)
         assert isinstance(ask(socket, hello("a")), Welcome)

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from seamark.monitor.launch import LaunchedRank, MonitorError
-from seamark.protocol import interfaces
-from seamark.replicas.group_store import own_address_towards
+from seamark._monitor.launch import LaunchedRank, MonitorError
+from seamark._protocol import interfaces
+from seamark._replicas.group_store import own_address_towards
 from seamarkd.config.settings import SettingsError
 from seamarkd.runtime import own_names
 

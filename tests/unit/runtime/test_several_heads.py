@@ -13,9 +13,9 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.keys import Key
-from seamark.protocol.messages import (
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.keys import Key
+from seamark._protocol.messages import (
     CoordinatorStatus,
     FollowJob,
     HeadStatus,
@@ -25,8 +25,8 @@ from seamark.protocol.messages import (
     Message,
     StatusRequest,
 )
-from seamark.protocol.sockets import bind, make_socket, new_pair
-from seamark.replicas.group_store import lighthouse_address
+from seamark._protocol.sockets import bind, make_socket, new_pair
+from seamark._replicas.group_store import lighthouse_address
 from seamarkd.config.addresses import check_database, own_part
 from seamarkd.config.loading import load
 from seamarkd.config.settings import SettingsError

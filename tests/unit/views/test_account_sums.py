@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from seamark.protocol.messages import FaultCost, JobTime, Report
+from seamark._protocol.messages import FaultCost, JobTime, Report
 from seamarkd.views.accounts import Accounts, by_day, total
 
 FIRST, SECOND = datetime(2026, 3, 1).timestamp(), datetime(2026, 3, 2).timestamp()

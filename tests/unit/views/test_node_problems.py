@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import Beat, NodeHello
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import Beat, NodeHello
 from seamarkd.agent.rules.state import LONGEST_PROBLEM, MOST_PROBLEMS, Node
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.views.status import Report, assess

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import NodeStatus
+from seamark._protocol.messages import NodeStatus
 from seamarkd.views.one_job import job_names, narrowed, without_job
 from seamarkd.views.status import assess
 from support.statuses import coordinator, job, lighthouse, member, replicas

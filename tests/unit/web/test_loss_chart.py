@@ -2,7 +2,7 @@
 
 import pytest
 
-from seamark.protocol.messages import DIFFERS, NOT_CHECKED, ResumeVerdict, StepLoss
+from seamark._protocol.messages import DIFFERS, NOT_CHECKED, ResumeVerdict, StepLoss
 from seamarkd.web.loss_chart import job_chart, resume_chart
 
 

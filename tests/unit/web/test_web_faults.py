@@ -6,7 +6,7 @@ import random
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     ALL_RESTARTED,
     IS_RUNNING,
     UNDECIDED,

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 from starlette.requests import Request
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     DIFFERS,
     ELSEWHERE,
     ENDED_THE_JOB,

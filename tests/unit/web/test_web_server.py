@@ -13,7 +13,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Cause,
     CoordinatorStatus,
     Failure,

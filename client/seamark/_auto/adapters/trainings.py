@@ -34,12 +34,12 @@ from seamark._base.shortening import run_with
 from seamark._base.shown_paths import shown_path
 from seamark._engine.pacing import Failures
 from seamark._engine.training_run import TrainingRun, explained
+from seamark._protocol.messages.advice import STOPPED_RUN
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import barrier, gather, of_rank, own_rank, world_size
 from seamark._worker.connection.notices import some, tell_user
-from seamark.protocol.messages.advice import STOPPED_RUN
 
 SAMPLED_WEIGHTS = 4
 FAILED = 1

@@ -17,7 +17,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -36,7 +35,6 @@ OTHER_VERSION, STORED_VERSION = ".other-version", ".stored-version"
 EVENTS = ".tfevents."
 BLOCK = 1 << 20
 CREATE_TRIES = 10
-T = TypeVar("T")
 
 
 def is_written_again(taken: int, written: int) -> bool:
@@ -190,7 +188,7 @@ class Aside:
         piece.is_foreign = path in self.changed_by_others
         return piece
 
-    def _create(self, create: Callable[[], T]) -> T:
+    def _create[T](self, create: Callable[[], T]) -> T:
         """Calls ``create``, which makes a file in the pieces' directory. Any rank may remove that while it is empty."""
         directory = self._directories()[0]
         for _ in range(CREATE_TRIES - 1):

@@ -8,9 +8,9 @@ import os
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._auto.sync import compile_cache
 from seamark._auto.sync.arrival import own_place
+from seamark._checkpoint_files.saving import writing
 from seamark._torch import compilers
 from seamark._worker.connection.notices import tell_user
-from seamark.checkpointing.saving import writing
 
 SUGGESTED = "compile cache suggested"
 """The name of the `Note` that says that a job of the run has suggested the option."""

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TypeVar
 
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.disk_space import is_out_of_room
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
-T = TypeVar("T")
 RETRIES = 3
 """A save is repeated after Seamark's own write has ended, after the older checkpoints are gone, and after the last."""
 
 
-def save_with_room(run: ScriptRun, path: str, save: Callable[[], T]) -> T:
+def save_with_room[T](run: ScriptRun, path: str, save: Callable[[], T]) -> T:
     """Calls ``save``, which writes the file ``path`` from its start, and repeats it whenever that has made room."""
     make_room(run, path)
     retries = RETRIES

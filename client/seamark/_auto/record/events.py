@@ -15,7 +15,7 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -144,9 +144,6 @@ class _Index(msgspec.Struct):
     seed: str = ""
 
 
-E = TypeVar("E", bound=Event)
-
-
 class DamagedRecord(RunRefused):
     """Raised when the run record is unreadable or inconsistent. It aborts the job."""
 
@@ -169,7 +166,7 @@ def read_events(directory: str) -> list[Event]:
     return record.read()
 
 
-def only(kind: type[E], events: list[Event]) -> list[E]:
+def only[E: Event](kind: type[E], events: list[Event]) -> list[E]:
     """The events of one class."""
     return [event for event in events if isinstance(event, kind)]
 

@@ -15,11 +15,11 @@ from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.sync import compile_cache, lists
 from seamark._auto.sync.of_run import Travel
 from seamark._base.exceptions import ABORT_EXIT_CODE
+from seamark._checkpoint_files.saving import writing
 from seamark._objects.archive import Archive
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
 from seamark._worker.connection.notices import abort_job, report_found, tell_user
-from seamark.checkpointing.saving import writing
 
 ENDED = "script has ended"
 """The name of the `Note` of a rank that has begun to store the end of the run."""

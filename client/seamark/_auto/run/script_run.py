@@ -159,7 +159,7 @@ class ScriptRun:
         self.ending = Ending(is_kept=finished.is_kept(os.environ))
         roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
         self.record = RunRecord(roots | {".": os.getcwd()})
-        if command[0] != "seamark.program":
+        if command[0] != "seamark._program":
             os.environ[PARENT_PROGRAM] = launched.program_of(command)
         self.find_place()
 

@@ -17,9 +17,9 @@ from seamark._auto.sync.places import is_forbidden, may_hold_outputs
 from seamark._auto.sync.restoring import FileKnowledge, Restorer
 from seamark._auto.sync.sending import newest_moment
 from seamark._base.shown_paths import shown_path
+from seamark._checkpoint_files.saving import writing
 from seamark._objects.chunks import DamagedObject
 from seamark._worker.connection.notices import some, tell_user
-from seamark.checkpointing.saving import writing
 
 
 def is_allowed(path: str, entry: OutputEntry, is_included: Callable[[str], bool] = lambda path: False) -> bool:

@@ -10,9 +10,9 @@ from seamark._auto.sync.lists import Shelf
 from seamark._auto.sync.unpacking import Unpacker
 from seamark._base.shell import seamark_command
 from seamark._base.shown_paths import shown_path
+from seamark._checkpoint_files.saving import writing
 from seamark._objects.chunks import DamagedObject
 from seamark._worker.connection.notices import print_line, some, tell_user
-from seamark.checkpointing.saving import writing
 
 
 def restore_outputs_of(parent: str, working: str) -> list[str]:

@@ -13,7 +13,7 @@ import json
 import re
 import zlib
 from collections.abc import Iterable
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import xxhash
@@ -30,7 +30,6 @@ DIGEST = re.compile(r"[0-9a-f]{32}")
 
 Moment = tuple[int, int]
 """A point in a run: the number of a training loop, and a step of it."""
-T = TypeVar("T")
 
 
 class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
@@ -138,7 +137,7 @@ def encoded(value: msgspec.Struct) -> bytes:
     return json.dumps(msgspec.to_builtins(value), separators=(",", ":")).encode()
 
 
-def decoded(data: bytes, kind: type[T]) -> T:
+def decoded[T](data: bytes, kind: type[T]) -> T:
     """Undoes `encoded`. Empty data gives the defaults."""
     fields: Any = json.loads(data or b"{}")
     return msgspec.convert(fields, kind)

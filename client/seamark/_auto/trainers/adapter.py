@@ -64,9 +64,10 @@ from seamark._engine.lifecycle import Lifecycle, LoopRecord
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
+from seamark._protocol.messages.advice import FOR_NEXT_JOB
 from seamark._state.changes import Setup
 from seamark._state.loaders import resting
-from seamark._state.loaders.batches import Batch, Epoch
+from seamark._state.loaders.batches import Epoch
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -80,7 +81,6 @@ from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.host import launched
 from seamark._worker.stops import script_handlers
 from seamark._worker.user_stops import is_job_interrupted
-from seamark.protocol.messages.advice import FOR_NEXT_JOB
 
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
@@ -308,7 +308,7 @@ class TrainerAdapter:
 
     # --- the loop ------------------------------------------------------------------------------------------
 
-    def epoch(self, loader: Iterable[Batch], number: int) -> Iterator[Batch]:
+    def epoch[Batch](self, loader: Iterable[Batch], number: int) -> Iterator[Batch]:
         """Returns an iterator over an epoch's batches.
 
         On resume, it skips the completed batches and loads the saved state.

@@ -22,6 +22,7 @@ from seamark._engine.resume_check.comparison import Finding, compare, loss_of, v
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
+from seamark._protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.traced_batches import listen_to_batches
@@ -36,7 +37,6 @@ from seamark._worker.connection.notices import abort_job, report_losses, report_
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.user_stops import is_job_interrupted
-from seamark.protocol.messages import DIFFERS, ResumeVerdict, StepLoss
 
 FOLLOWED_STEPS = 16
 """The number of steps that are recorded after each snapshot. Later, it is one step after each vote."""

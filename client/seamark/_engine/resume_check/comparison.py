@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from seamark._engine.resume_check.losses import LossJudge, both, equal_gradients, is_same
+from seamark._protocol.messages import CLOSE, DIFFERS, IDENTICAL, INCOMPLETE, NOT_CHECKED, ResumeVerdict, StepLoss
 from seamark._storage.traces import BATCH, DATA, OPTIMIZER, OPTIMIZER_STATE, RNG, STEPS_ON_GPU, WEIGHTS, StepRecord
 from seamark._worker.connection.notices import some
-from seamark.protocol.messages import CLOSE, DIFFERS, IDENTICAL, INCOMPLETE, NOT_CHECKED, ResumeVerdict, StepLoss
 
 OTHER_WEIGHTS, OTHER_OPTIMIZER = "other weights", "another optimizer state"
 KNOWN_LOSS = "Seamark has lost a part of its state"

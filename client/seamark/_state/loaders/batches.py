@@ -13,7 +13,7 @@ import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset
@@ -43,13 +43,11 @@ from seamark._state.variables.kinds import attributes_of
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
 
-Batch = TypeVar("Batch")
-
 COMPARED = 4
 """The minimum number of batches replayed for verification between a loader's saved state and the target position."""
 
 
-class Batches(Generic[Batch]):
+class Batches[Batch]:
     """A resumable iterator over a loader's batches across epochs, returned by `Tracked.data` and `Live.data`.
 
     Args:
@@ -563,7 +561,7 @@ class Batches(Generic[Batch]):
                 iter(getattr(self._loader, "base_dataloader", self._loader))
 
 
-class Epoch(Batches[Batch]):
+class Epoch[Batch](Batches[Batch]):
     """A resumable iterator over one epoch, which can yield the last batch before a position again.
 
     This lets a loop fetch the next batch before it takes a snapshot. A restart never treats that batch's step as done.

@@ -22,7 +22,7 @@ import time
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.data import IterableDataset
 
@@ -40,8 +40,6 @@ from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
 from seamark._torch.group import world_size
 from seamark._worker.activity.steps import STEPS
-
-T = TypeVar("T")
 
 FEWEST_SKIPPED = 4
 """The minimum number of batches to skip.
@@ -429,7 +427,7 @@ class Passes:
             most = max(most, found._issued - found.first_real)
         return most
 
-    def take(self, fetch: Callable[..., T], *arguments: Any) -> T:
+    def take[T](self, fetch: Callable[..., T], *arguments: Any) -> T:
         """Calls ``fetch`` for one batch of the iterable, and tracks the DataLoader passes that run inside it."""
         before = {}
         for found, _ in self._open.values():
@@ -443,7 +441,7 @@ class Passes:
             self._after_take(before)
         return batch
 
-    def take_next(self, batches: Iterator[T]) -> T:
+    def take_next[T](self, batches: Iterator[T]) -> T:
         """Does the same as ``take(next, batches)``, with less work if there is one pass."""
         if (only := self._only) is None:
             batch: T = self.take(next, batches)

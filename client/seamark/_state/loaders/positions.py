@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 
 from seamark._state import legacy
 from seamark._state.known_losses import note_lost
-from seamark._state.loaders.batches import Batch, Batches
+from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import BatchForm, batch_size_of, resized
@@ -79,7 +79,7 @@ class Positions:
         self.saved: Saved | None = before.saved if before else None
         """The positions of all ranks at the last saved state."""
 
-    def open(self, loader: Iterable[Batch], step: int, seed: int | None) -> Batches[Batch]:
+    def open[Batch](self, loader: Iterable[Batch], step: int, seed: int | None) -> Batches[Batch]:
         """Returns an iterator over ``loader``, positioned at the start of ``step``. Must be called on all ranks."""
         number = len(self._loaders)
         if number and seed is not None:

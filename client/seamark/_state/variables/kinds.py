@@ -23,7 +23,7 @@ import types
 import uuid
 from collections import OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -106,10 +106,9 @@ LEADING_ON: dict[type, tuple[str, ...]] = {
 """For each type, the attributes that refer to other objects and cannot be set."""
 
 _NEEDS_A_LOOK = None
-T = TypeVar("T")
 
 
-def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+def _by_class[T](function: Callable[[type], T]) -> Callable[[type], T]:
     """Applies ``functools.cache``, whose type annotations do not accept classes as hashable."""
     return functools.cache(function)
 

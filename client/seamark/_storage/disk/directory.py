@@ -16,6 +16,12 @@ from typing import Any
 
 import torch
 
+from seamark._checkpoint_files.files import make_directory, names_in, path_of, steps
+from seamark._checkpoint_files.job_lock import lock_directory
+from seamark._checkpoint_files.marks import CheckpointError
+from seamark._checkpoint_files.places import place_for_saving
+from seamark._checkpoint_files.reading import examine, load
+from seamark._checkpoint_files.saving import SaveGuard, note_saved, remove, remove_older, save_behind
 from seamark._objects.chunks import Piece
 from seamark._objects.mount import Mount
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
@@ -25,12 +31,6 @@ from seamark._storage.disk.state_directory import SavedFile, StateDirectory, nam
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
 from seamark._worker.connection.notices import tell_user
-from seamark.checkpointing.files import make_directory, names_in, path_of, steps
-from seamark.checkpointing.job_lock import lock_directory
-from seamark.checkpointing.marks import CheckpointError
-from seamark.checkpointing.places import place_for_saving
-from seamark.checkpointing.reading import examine, load
-from seamark.checkpointing.saving import SaveGuard, note_saved, remove, remove_older, save_behind
 
 KEPT = 3
 """The minimum number of steps kept per part while it is unknown which are complete.

@@ -18,6 +18,8 @@ from typing import Any, NamedTuple
 from seamark._base import urls
 from seamark._base.free_memory import free_bytes
 from seamark._base.job_settings import KEEP_HOURS, SAVE_TIMEOUT
+from seamark._checkpoint_files.marks import CheckpointError
+from seamark._checkpoint_files.saving import SaveGuard, writing
 from seamark._objects.store import text_of
 from seamark._state.layout import Fingerprint, Layout
 from seamark._state.schema import PackedState, Shard, entries, metadata
@@ -41,8 +43,6 @@ from seamark._worker.connection.notices import report_found, report_save, tell_u
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops import fence
 from seamark._worker.stops.preemption import has_sigterm
-from seamark.checkpointing.marks import CheckpointError
-from seamark.checkpointing.saving import SaveGuard, writing
 
 PROBE_BYTES = 32 << 20
 

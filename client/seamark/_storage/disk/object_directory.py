@@ -17,6 +17,9 @@ import msgspec
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._checkpoint_files.job_lock import WrongDirectory
+from seamark._checkpoint_files.marks import CheckpointError
+from seamark._checkpoint_files.saving import SaveGuard, note_saved, writing
 from seamark._objects import chunks, saves
 from seamark._objects.archive import CHUNKS, FEW_PARTS, JOBS, Archive, TakenOver
 from seamark._objects.chunks import ChunkedFile, DamagedObject, Piece
@@ -31,9 +34,6 @@ from seamark._storage.inbox import HostInbox, read_once
 from seamark._storage.memory.description import Description, decode
 from seamark._torch.group import own_rank
 from seamark._worker.connection.notices import abort_job, print_line, tell_user
-from seamark.checkpointing.job_lock import WrongDirectory
-from seamark.checkpointing.marks import CheckpointError
-from seamark.checkpointing.saving import SaveGuard, note_saved, writing
 
 ALIGNMENT = 64
 LINE_EVERY = 10.0

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._state.layout import check_divisible, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata
@@ -21,7 +22,6 @@ from seamark._storage.memory.index import HasSnapshot, SnapshotFinder
 from seamark._storage.memory.sharing import own_host
 from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
-from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark.live")
 

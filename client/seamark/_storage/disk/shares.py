@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 
+from seamark._checkpoint_files.saving import SaveGuard
 from seamark._objects.chunks import CHUNK_BYTES, Piece
 from seamark._state.checksums import memory_at
 from seamark._state.encoding import host_pieces, pack
@@ -28,7 +29,6 @@ from seamark._storage.memory.sharing import RankHost, find_roles
 from seamark._torch.group import own_rank
 from seamark._torch.tensors import tensors_by_path, tensors_in, tree_map_only
 from seamark._worker.stops import fence
-from seamark.checkpointing.saving import SaveGuard
 
 
 class RankShare(NamedTuple):

@@ -18,10 +18,10 @@ import zlib
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
+from seamark._checkpoint_files.files import fsync, make_directory, names_in
+from seamark._checkpoint_files.streams import Streaming
 from seamark._storage.memory.description import Description, decode
 from seamark._storage.memory.retention import Version
-from seamark.checkpointing.files import fsync, make_directory, names_in
-from seamark.checkpointing.streams import Streaming
 
 REGULAR, EMERGENCY = KINDS = "step", "snapshot"
 _FOLDER = re.compile(r"(step|snapshot)_([0-9]{8,})_[0-9a-f]{16}")

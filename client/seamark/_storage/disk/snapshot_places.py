@@ -8,6 +8,8 @@ import os
 from pathlib import Path
 
 from seamark._base.job_settings import KEPT_SAVES
+from seamark._checkpoint_files.job_lock import last_job
+from seamark._checkpoint_files.streams import Streaming
 from seamark._objects.archive import CHUNKS, JOBS, Archive
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.saves import Upload
@@ -15,8 +17,6 @@ from seamark._objects.store import ObjectStore
 from seamark._storage.disk import snapshot_files
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark.checkpointing.job_lock import last_job
-from seamark.checkpointing.streams import Streaming
 
 
 class InFolder:

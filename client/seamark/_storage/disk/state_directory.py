@@ -10,6 +10,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from seamark._checkpoint_files.saving import SaveGuard
+from seamark._checkpoint_files.streams import Streaming
 from seamark._objects import saves
 from seamark._objects.chunks import ChunkedFile, Piece
 from seamark._objects.store import ObjectStore
@@ -17,8 +19,6 @@ from seamark._state.schema import Metadata, PackedState, Shard
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import HasSnapshot
 from seamark._storage.memory.retention import Version
-from seamark.checkpointing.saving import SaveGuard
-from seamark.checkpointing.streams import Streaming
 
 
 class SavedFile(NamedTuple):

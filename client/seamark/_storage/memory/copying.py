@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 import torch
 import xxhash
 
+from seamark._failures.cuda import is_out_of_memory
 from seamark._state import checksums
 from seamark._state.checksums import (
     content_of_sums,
@@ -36,7 +37,6 @@ from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.slots import SnapshotSlot
 from seamark._worker.connection.notices import tell_user
-from seamark.failures.cuda import is_out_of_memory
 
 MOST_PIECES = 160
 """The maximum number of chunks in which a GPU copies a state.

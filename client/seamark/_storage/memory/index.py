@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 
+from seamark._checkpoint_files.saving import writing
 from seamark._objects.chunks import ChunkedFile, DamagedObject
 from seamark._state.checksums import matches
 from seamark._state.encoding import unpack
@@ -33,7 +34,6 @@ from seamark._torch.group import barrier, decide, gather, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops.fence import InvalidStateError
-from seamark.checkpointing.saving import writing
 
 log = logging.getLogger("seamark.snapshots")
 

@@ -12,13 +12,13 @@ import msgspec
 import torch
 
 from seamark._base.job_settings import MIRROR_EVERY, MIRROR_INTERFACE
+from seamark._protocol.interfaces import interface_addresses
 from seamark._storage.host_plan import FULL
 from seamark._storage.memory.description import decode
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.collectives import begin_sending, receive_bytes
 from seamark._torch.group import group_for, on_all_ranks
-from seamark.protocol.interfaces import interface_addresses
 
 SNAPSHOT, ANSWER = range(2)
 """The tags of the messages. Two ranks may send their snapshots to each other."""

@@ -13,15 +13,13 @@ import functools
 import os
 import socket
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import xxhash
 
 from seamark._base.environment import NODE
 from seamark._state.schema import Shard
 from seamark._torch.group import combine, hand_out, own_rank
-
-T = TypeVar("T", bound=Hashable)
 
 SMALLEST_SHARED = 16 << 10
 """The minimum size in bytes of a deduplicated tensor. Smaller ones, like RNG states, are often equal by chance."""
@@ -178,7 +176,7 @@ def receivers(hosts: Sequence[str]) -> list[int]:
     return found
 
 
-def transfers_for(
+def transfers_for[T: Hashable](
     missing: Sequence[Sequence[T]], offers: Sequence[Collection[T]], owners: Sequence[int]
 ) -> dict[tuple[int, int], list[T]] | None:
     """Returns the items to send, by source and receiver, or None if no rank offers one of them.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
+from seamark._failures.cuda import is_out_of_memory
 from seamark._storage.memory.budget import NO_MEMORY, SHORT, MemoryBudget, seconds_to_next_look
 from seamark._storage.memory.packing import Arrangement
 from seamark._storage.memory.retention import Kept
@@ -20,7 +21,6 @@ from seamark._storage.save_order import SaveNotes
 from seamark._torch.gpu import allow_calls_during_capture
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
-from seamark.failures.cuda import is_out_of_memory
 
 log = logging.getLogger("seamark.snapshots")
 

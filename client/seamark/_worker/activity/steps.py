@@ -7,10 +7,7 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import ParamSpec, Protocol, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Protocol
 
 
 class Sleeper(Protocol):
@@ -52,7 +49,7 @@ class Steps:
 STEPS = Steps()
 
 
-def timed(hook: Callable[P, T]) -> Callable[P, T]:
+def timed[**P, T](hook: Callable[P, T]) -> Callable[P, T]:
     """Adds a function's time to ``STEPS.hook_seconds``. If it calls another timed function, that counts once.
 
     Code that runs in every step reads the clock itself, which saves this decorator's call.

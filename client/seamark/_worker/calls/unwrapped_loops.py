@@ -18,6 +18,8 @@ from types import TracebackType
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE, WorkerEnvironment
 from seamark._base.timers import next_beat
+from seamark._protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
+from seamark._protocol.sockets import check_address
 from seamark._worker.activity.progress import ProgressPage
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.agent_client import AgentClient, Outbox
@@ -28,8 +30,6 @@ from seamark._worker.hangs.stall_observer import StallObserver
 from seamark._worker.hangs.stall_timeouts import StallSettings
 from seamark._worker.host import launched
 from seamark._worker.stops import preemption
-from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
-from seamark.protocol.sockets import check_address
 
 PEER_PATIENCE = 2.0
 """Seconds by which a rank delays an error that merely reports a lost peer."""

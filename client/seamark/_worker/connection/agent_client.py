@@ -13,10 +13,10 @@ from typing import Any
 import zmq
 
 from seamark._base.environment import TAKES_REPORTS, WorkerEnvironment
-from seamark.protocol import legacy, sockets
-from seamark.protocol.codec import ProtocolError, decode, encode
-from seamark.protocol.messages import Acknowledged, Message
-from seamark.protocol.messages.reports import RankReport
+from seamark._protocol import legacy, sockets
+from seamark._protocol.codec import ProtocolError, decode, encode
+from seamark._protocol.messages import Acknowledged, Message
+from seamark._protocol.messages.reports import RankReport
 
 _agent_is_older = False
 """Whether an agent that takes no ``RankReport`` has replaced the one that started this process."""

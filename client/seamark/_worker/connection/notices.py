@@ -25,7 +25,7 @@ from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import AnyReport, NoteSender, ResumeVerdict, StepLoss
+    from seamark._protocol.messages import AnyReport, NoteSender, ResumeVerdict, StepLoss
 
 log = logging.getLogger("seamark")
 
@@ -48,7 +48,7 @@ def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", op
     a new one at every step. If the text abbreviates a list with `some`, pass ``whole_list``, which ``seamark why``
     shows in full. ``code`` and ``options`` are those of a ``Note``.
     """
-    from seamark.protocol.messages.advice import OTHER_NOTE, Note
+    from seamark._protocol.messages.advice import OTHER_NOTE, Note
 
     rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
     # The name of a file may have bytes that no message can carry.
@@ -65,7 +65,7 @@ def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", op
 
 def _sender() -> NoteSender | None:
     """Returns this rank's place according to torchrun's variables, or None if they are not set."""
-    from seamark.protocol.messages.advice import NoteSender
+    from seamark._protocol.messages.advice import NoteSender
 
     numbers = [os.environ.get(name, "") for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")]
     if not all(number.isdecimal() for number in numbers):
@@ -111,7 +111,7 @@ def print_line(text: str) -> None:
 
 def abort_job(abort: RestartAbort) -> None:
     """Asks the agent to end the job without a restart. Logs the reason as a warning if no agent answers."""
-    from seamark.protocol.messages import AbortJob
+    from seamark._protocol.messages import AbortJob
 
     code, options = advice_of(abort)
     if not hand_over(AbortJob, reason=_sendable(abort.reason), code=code, options=options):
@@ -120,7 +120,7 @@ def abort_job(abort: RestartAbort) -> None:
 
 def advice_of(abort: RestartAbort) -> tuple[str, tuple[str, ...]]:
     """Returns the ``code`` and ``options`` of the ``AbortJob`` for an exception. Its class decides, never its text."""
-    from seamark.protocol.messages import advice
+    from seamark._protocol.messages import advice
 
     match abort:
         case RunRefused():
@@ -134,7 +134,7 @@ def advice_of(abort: RestartAbort) -> tuple[str, tuple[str, ...]]:
 
 def blame_host(evidence: str) -> None:
     """Reports evidence of a hardware fault on this rank's host. Jobs move off a host with several such faults."""
-    from seamark.protocol.messages.reports import HardwareReport
+    from seamark._protocol.messages.reports import HardwareReport
 
     send_report(HardwareReport(_sendable(evidence)))
 
@@ -158,7 +158,7 @@ def report_save(
         parts: how many parts the step has.
         attempt: a text that all parts of the step have in common.
     """
-    from seamark.protocol.messages.reports import SaveReport
+    from seamark._protocol.messages.reports import SaveReport
 
     name = _name(directory)
     if not error:
@@ -176,7 +176,7 @@ def report_found(directory: str | Path | None, step: int | None, *, is_final: bo
 
     With ``is_final``, the run has finished, and keeps this step.
     """
-    from seamark.protocol.messages.reports import SaveReport
+    from seamark._protocol.messages.reports import SaveReport
 
     report = SaveReport(_name(directory), -1 if step is None else step, found=True, is_final=is_final)
     send_report(report, may_hurry=True)
@@ -184,35 +184,35 @@ def report_found(directory: str | Path | None, step: int | None, *, is_final: bo
 
 def report_training(directory: str | Path | None) -> None:
     """Reports that subsequent steps belong to the run in ``directory``, which is None if the run has no directory."""
-    from seamark.protocol.messages.reports import TrainingReport
+    from seamark._protocol.messages.reports import TrainingReport
 
     send_report(TrainingReport(_name(directory)), may_hurry=True)
 
 
 def report_last_save(directory: str | Path, step: int, finished: int) -> None:
     """Reports that this host is starting an emergency checkpoint of ``step``, with ``finished`` steps completed."""
-    from seamark.protocol.messages.reports import TrainingReport
+    from seamark._protocol.messages.reports import TrainingReport
 
     send_report(TrainingReport(_name(directory), saves=step, finished=finished), may_hurry=True)
 
 
 def report_outage(error: str, earlier_state: str) -> None:
     """Reports that ``error``, which comes from an outage, ends this process. See ``OutageReport``."""
-    from seamark.protocol.messages.reports import OutageReport
+    from seamark._protocol.messages.reports import OutageReport
 
     send_report(OutageReport(_sendable(error), _name(earlier_state)))
 
 
 def report_unreachable_bucket() -> None:
     """Reports that this process is ending because the job's own bucket did not answer."""
-    from seamark.protocol.messages.reports import BucketReport
+    from seamark._protocol.messages.reports import BucketReport
 
     send_report(BucketReport())
 
 
 def report_drill(*, rank: int = 0, step: int = 0, called_off: str = "") -> bool:
     """Reports that this rank is about to kill itself, or why no rank will. Returns whether the report has arrived."""
-    from seamark.protocol.messages.reports import DrillReport
+    from seamark._protocol.messages.reports import DrillReport
 
     return send_report(DrillReport(rank, step, called_off))
 
@@ -232,7 +232,7 @@ def report_verdict(verdict: ResumeVerdict) -> None:
 
 def report_losses(losses: Sequence[StepLoss]) -> None:
     """Reports losses for the plot on the job's page."""
-    from seamark.protocol.messages.verdicts import LossReport
+    from seamark._protocol.messages.verdicts import LossReport
 
     send_report(LossReport(tuple(losses)), may_hurry=True)
 
@@ -267,7 +267,7 @@ def _handlers() -> list[logging.Handler]:
 
 def send_report(report: AnyReport, *, may_hurry: bool = False) -> bool:
     """Sends a report to the coordinator, if any, from any thread. Returns whether the agent has received it."""
-    from seamark.protocol.messages.reports import RankReport
+    from seamark._protocol.messages.reports import RankReport
 
     return hand_over(RankReport, report=report, may_hurry=may_hurry)
 

@@ -26,11 +26,8 @@ from seamark._base.passwords import without_passwords
 from seamark._base.scheduling import be_prompt
 from seamark._base.shortening import shortened
 from seamark._base.timers import next_beat
-from seamark._worker.connection.agent_client import AgentClient, Outbox
-from seamark._worker.connection.notices import advice_of, hand_over
-from seamark._worker.errors.error_report import TEXT_LIMIT
-from seamark.protocol.codec import encode, expect
-from seamark.protocol.messages import (
+from seamark._protocol.codec import encode, expect
+from seamark._protocol.messages import (
     RANKS,
     AbortJob,
     Cause,
@@ -53,7 +50,10 @@ from seamark.protocol.messages import (
     Whereabouts,
     WorkerHello,
 )
-from seamark.protocol.sockets import check_address
+from seamark._protocol.sockets import check_address
+from seamark._worker.connection.agent_client import AgentClient, Outbox
+from seamark._worker.connection.notices import advice_of, hand_over
+from seamark._worker.errors.error_report import TEXT_LIMIT
 
 log = logging.getLogger(__name__)
 # At import, which a keeper does before it forks workers: others wait for a replacement.

@@ -14,10 +14,10 @@ from contextlib import suppress
 from seamark._base.environment import ERROR_FILE
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
-from seamark.failures.exceptions import causes
-from seamark.failures.repeats import after
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause
+from seamark._failures.exceptions import causes
+from seamark._failures.repeats import after
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause
 
 TEXT_LIMIT = 8_000
 OWN_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep

@@ -19,10 +19,10 @@ from typing import cast
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME, SKIP_STEPS
 from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
+from seamark._protocol.messages.advice import NOT_PROTECTED
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.stops.drill_stage import call_off_drill
-from seamark.protocol.messages.advice import NOT_PROTECTED
 
 LONGEST_ERROR = 200
 

@@ -9,7 +9,7 @@ from types import FrameType, TracebackType
 from typing import NamedTuple
 
 from seamark._base.user_code import is_training_file, package_of
-from seamark.failures.exceptions import causes
+from seamark._failures.exceptions import causes
 
 MOST_VARIABLES = 4
 """More matches than these say nothing about the cause."""

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
+from seamark._protocol.messages.reports import ErrorReport
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import send_report
 from seamark._worker.errors.error_report import is_communication_error
 from seamark._worker.errors.likely_variables import likely_variables
 from seamark._worker.errors.suspects import SUSPECTS
-from seamark.protocol.messages.reports import ErrorReport
 
 LONGEST_ERROR = 300
 

@@ -22,12 +22,12 @@ from types import FrameType
 
 from seamark._base.shown_paths import job_directory
 from seamark._base.system_calls import memfd_create
+from seamark._protocol.messages import Joined, Whereabouts
 from seamark._torch import background
 from seamark._torch.distributed import last_collectives
 from seamark._worker.activity.progress import ProgressPage
 from seamark._worker.hangs.callstack import StackFrame, collective, in_users_code
 from seamark._worker.hangs.frames import main_frame
-from seamark.protocol.messages import Joined, Whereabouts
 
 STACKS_SIGNAL = signal.SIGRTMIN + 8
 PATIENCE = 0.25

@@ -22,13 +22,13 @@ import msgspec
 from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, WORKER
 from seamark._base.marks import mark_on
 from seamark._base.proc import stat_fields
+from seamark._protocol import legacy
 from seamark._worker.activity import progress
 from seamark._worker.activity.canaries import forget_worker_page
 from seamark._worker.activity.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.connection.notices import hand_over, tell_user
 from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory, host_memory
 from seamark._worker.host.rank_sets import SIDE_PROCESS, RankSets
-from seamark.protocol import legacy
 
 SETS = "launched ranks"
 RECORD = "record "
@@ -227,7 +227,12 @@ def _forget() -> None:
 def program_of(argv: Sequence[str]) -> str:
     """Returns a command's script name. For a temporary script, such as YOLO generates, returns the parent program."""
     is_temporary = any(TEMPORARY_SCRIPT.fullmatch(os.path.basename(word)) for word in argv)
-    return (is_temporary and os.environ.get(PARENT_PROGRAM)) or os.path.basename(argv[0])
+    if is_temporary and os.environ.get(PARENT_PROGRAM):
+        return os.environ[PARENT_PROGRAM]
+    if argv[0] == "seamark._program":
+        # The names of stored runs are checksums of this word.
+        return "seamark.program"
+    return os.path.basename(argv[0])
 
 
 def checksum_of(argv: Sequence[str]) -> int:

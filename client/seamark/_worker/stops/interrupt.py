@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from seamark._base.exceptions import RestartError, RestartInterrupt
 from seamark._torch import gpu
@@ -58,8 +58,6 @@ def _locking_code() -> frozenset[CodeType]:
 
 
 _LOCKING_CODE = _locking_code()
-
-T = TypeVar("T")
 
 
 class Interrupter:
@@ -108,7 +106,7 @@ class Interrupter:
         """Whether this iteration has been aborted."""
         return self._aborted >= iteration
 
-    def run(self, iteration: int, function: Callable[[], T]) -> T:
+    def run[T](self, iteration: int, function: Callable[[], T]) -> T:
         """Runs ``function`` interruptibly. ``RestartInterrupt`` is only ever raised within this method.
 
         It is raised if the iteration was aborted before or while the function ran, even if the function returned or

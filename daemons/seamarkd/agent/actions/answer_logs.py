@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from seamark.protocol.messages import ListLogs, LogList, LogPiece, ReadLog
+from seamark._protocol.messages import ListLogs, LogList, LogPiece, ReadLog
 from seamarkd.agent.host.log_directories import find_log_directory
 from seamarkd.agent.host.log_reading import list_logs, read_piece
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from seamark.protocol.messages import JobProgress
+from seamark._protocol.messages import JobProgress
 from seamarkd.agent.actions.running_jobs import RunningJobs
 
 PATIENCE = 5.0

@@ -11,8 +11,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from seamark._base.oom_kills import OomKills
+from seamark._protocol.messages import OTHER_END, AbortJob
 from seamark._worker.user_stops import QUIT_REASON
-from seamark.protocol.messages import OTHER_END, AbortJob
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.orphans import Orphan

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark._base.proc import stat_fields
+from seamark._protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
 from seamark._worker.activity.progress import Activity, Phase, ProgressPage
 from seamark._worker.hangs.callstack import collective, dumped_threads, in_users_code
-from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
 from seamarkd.agent.actions.launched_ranks import LaunchedRanks
 from seamarkd.agent.actions.worker_watch import LOCKED_AFTER, Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from seamark._base.source_files import read_log
-from seamark.protocol.messages import CodeAccepted, JobCode, Join, MemberFaulted, Message, Welcome, WorkerExited
+from seamark._protocol.messages import CodeAccepted, JobCode, Join, MemberFaulted, Message, Welcome, WorkerExited
 from seamarkd.agent.actions.keeper_answers import Ready
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.installation import was_replaced

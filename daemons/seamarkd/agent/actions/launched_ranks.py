@@ -18,8 +18,8 @@ from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.marks import mark_on, marked
 from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
+from seamark._protocol.messages import Stall
 from seamark._worker.activity.progress import ListedRank, ProgressPage
-from seamark.protocol.messages import Stall
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.host.open_checkpoints import being_written
 from seamarkd.agent.host.processes import exit_status

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from seamark._base.environment import AUTO_RESUME, COMMAND
 from seamark._base.passwords import without_passwords
+from seamark._protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
 from seamark._worker.activity.progress import ProgressPage
-from seamark.protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.launched_ranks import unreached_program
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess

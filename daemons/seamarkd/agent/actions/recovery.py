@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 
-from seamark.protocol.messages import StopWorkers, StoreAddress
+from seamark._protocol.messages import StopWorkers, StoreAddress
 from seamarkd.agent.actions import orphans
 from seamarkd.agent.actions.connect_keeper import READY_TIMEOUT
 from seamarkd.agent.actions.exits import Exits

@@ -17,10 +17,10 @@ import zmq
 from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
-from seamark.protocol.authority import Refusal, refusal
-from seamark.protocol.keys import Key
-from seamark.protocol.legacy import as_shared_state, takes_new_fields
-from seamark.protocol.messages import (
+from seamark._protocol.authority import Refusal, refusal
+from seamark._protocol.keys import Key
+from seamark._protocol.legacy import as_shared_state, takes_new_fields
+from seamark._protocol.messages import (
     ANSWER_EVERY,
     AbortJob,
     Beat,
@@ -42,7 +42,7 @@ from seamark.protocol.messages import (
     Timeline,
     Welcome,
 )
-from seamark.protocol.sockets import check_address, connect, make_socket
+from seamark._protocol.sockets import check_address, connect, make_socket
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.agent.rules.local_command import with_local_command

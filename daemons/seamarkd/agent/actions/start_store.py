@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from seamark._base.environment import ADDRESS, JOB, STORE_OFFSET
-from seamark.protocol.messages import StoreAddress
+from seamark._protocol.messages import StoreAddress
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle, ProcessInfo, was_killed
 from seamarkd.agent.actions.keeper_client import KeeperClient

@@ -14,10 +14,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from seamark._base import environment as names
+from seamark._protocol.interfaces import interface_towards, is_literal, is_loopback, torch_sockets
+from seamark._protocol.messages import JobSpec, KeepWarm, Roster, Slot, StoreAddress
+from seamark._shared_state.state_dict import ENVIRONMENT as SHARED_STATE
 from seamark._worker.activity.progress import ProgressPage
-from seamark.protocol.interfaces import interface_towards, is_literal, is_loopback, torch_sockets
-from seamark.protocol.messages import JobSpec, KeepWarm, Roster, Slot, StoreAddress
-from seamark.store.state_dict import ENVIRONMENT as SHARED_STATE
 from seamarkd.agent.actions.death_watch import How
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.job_code import CodeChecks

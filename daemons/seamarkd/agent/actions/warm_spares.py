@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from seamark.protocol.messages import LONGEST_IMPORTS, JobImports, KeepWarm
+from seamark._protocol.messages import LONGEST_IMPORTS, JobImports, KeepWarm
 from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from seamark._protocol.messages import IN_DEBUGGER, STOPPED, Stall
 from seamark._worker.activity.progress import Activity, Phase, ProgressPage, Timeouts
-from seamark.protocol.messages import IN_DEBUGGER, STOPPED, Stall
 from seamarkd.agent.actions.death_watch import DeathWatch, How
 from seamarkd.agent.actions.effort import Computing, Effort
 from seamarkd.agent.rules.hang import STOPPED_TIMEOUT, AttemptWatch, HangWatch, Reading, Verdict

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from seamark.protocol.messages import Message
+from seamark._protocol.messages import Message
 from seamarkd.agent.health import Finding, HealthChecks, probe, summary
 from seamarkd.agent.host.xids import XidWatch, own_addresses
 from seamarkd.agent.rules.effects import Effect

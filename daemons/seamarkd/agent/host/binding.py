@@ -12,16 +12,13 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 
-from seamark.protocol.messages import CpuBinding
+from seamark._protocol.messages import CpuBinding
 from seamarkd.agent.host.gpus import usable_gpus
 
 UNKNOWN = -1
-
-T = TypeVar("T")
 
 
 class Cpu(Struct, frozen=True):
@@ -87,7 +84,7 @@ def _rank_nodes(topology: Topology, count: int) -> list[int]:
     return [gpu if gpu in nodes else other for gpu, other in zip(gpus, spread, strict=False)] + spread[len(gpus) :]
 
 
-def _share(cores: Sequence[T], index: int, count: int) -> Sequence[T]:
+def _share[T](cores: Sequence[T], index: int, count: int) -> Sequence[T]:
     """The cores of one of ``count`` ranks, evenly divided. If there are fewer cores than ranks, each rank gets one."""
     if len(cores) < count:
         return [cores[index % len(cores)]]

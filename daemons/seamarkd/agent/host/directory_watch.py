@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from seamark._base.urls import is_url
-from seamark.protocol.messages import RankReport, SaveReport
+from seamark._protocol.messages import RankReport, SaveReport
 from seamarkd.agent.rules.state import Node
 
 INTERVAL = 5.0

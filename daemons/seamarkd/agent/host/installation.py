@@ -10,7 +10,7 @@ from pathlib import Path
 
 import seamark
 from seamark._base.scheduling import unhurried
-from seamark.protocol.messages import JobSpec
+from seamark._protocol.messages import JobSpec
 
 WHERE = "import importlib.util as util; spec = util.find_spec('seamark'); print(spec and spec.origin or '')"
 TIMEOUT = 20.0

@@ -23,8 +23,8 @@ import psutil
 from msgspec import Struct
 
 from seamark._base import marks
+from seamark._protocol.own_cluster import has_directory
 from seamark._worker.activity.progress import MEMFD_NAME, Identity, ProgressPage
-from seamark.protocol.own_cluster import has_directory
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import processes
 from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields

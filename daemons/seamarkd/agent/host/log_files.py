@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from seamark._base.passwords import without_passwords
-from seamark.protocol.messages import JobSpec, Slot
+from seamark._protocol.messages import JobSpec, Slot
 from seamarkd.agent.host.full_disk import is_full
 from seamarkd.agent.host.own_logs import find_log, label_of, remove_log
 from seamarkd.common.worker_exits import LOG_DISK_FULL, RECORDED_ERROR

@@ -14,10 +14,10 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-from seamark.protocol.messages import ListLogs, LogPiece, RankLog, ReadLog
-from seamark.protocol.messages.logs import STREAM_CHANGES
+from seamark._protocol.messages import ListLogs, LogPiece, RankLog, ReadLog
+from seamark._protocol.messages.logs import STREAM_CHANGES
 from seamarkd.agent.host.log_files import FILE_NAME, stderr_copy
 from seamarkd.agent.host.log_streams import stream_changes
 from seamarkd.agent.host.own_logs import has_marks, identity, is_own, is_own_open, label_of
@@ -57,9 +57,6 @@ class OfRank(Protocol):
     def rank(self) -> int: ...
 
 
-Log = TypeVar("Log", bound=OfRank)
-
-
 def log_files(directory: Path) -> list[LogFile]:
     """Seamark's log files in a directory, sorted by rank and generation."""
     return _own(directory, _named(directory))
@@ -74,7 +71,7 @@ def _own(directory: Path, files: list[LogFile]) -> list[LogFile]:
     return [file for file in files if is_own(file.path)] if has_marks(directory) else files
 
 
-def by_rank(files: Iterable[Log]) -> dict[int, list[Log]]:
+def by_rank[Log: OfRank](files: Iterable[Log]) -> dict[int, list[Log]]:
     """Groups logs by rank. ``files`` must be sorted by rank."""
     return {rank: list(group) for rank, group in itertools.groupby(files, lambda file: file.rank)}
 

@@ -13,14 +13,12 @@ import urllib.request
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
 TIMEOUT = 2.0
 LONGEST_ANSWER = 1 << 20
-
-T = TypeVar("T")
 
 
 class Event(NamedTuple):
@@ -78,7 +76,7 @@ class Aws:
             if event.code in self.STOPPING and event.state == "active" and not event.is_of_network():
                 yield Event(event.code, _time(event.not_before))
 
-    def _optional(self, page: str, kind: type[T]) -> T | None:
+    def _optional[T](self, page: str, kind: type[T]) -> T | None:
         status, body = self._get(page)
         return None if status == 404 else _decoded(page, _body(page, status, body), kind)
 
@@ -224,7 +222,7 @@ def _body(page: str, status: int, body: str) -> str:
     return body.strip()
 
 
-def _decoded(page: str, body: str, kind: type[T]) -> T:
+def _decoded[T](page: str, body: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE
-from seamark.protocol import legacy
-from seamark.protocol.messages import (
+from seamark._protocol import legacy
+from seamark._protocol.messages import (
     AbortJob,
     Acknowledged,
     BeatAnswer,

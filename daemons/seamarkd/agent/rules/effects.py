@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from msgspec import Struct
 
-from seamark.protocol.messages import FailureEvent, JobAborted, KeepWarm, ListLogs, Message, ReadLog, Snapshot
+from seamark._protocol.messages import FailureEvent, JobAborted, KeepWarm, ListLogs, Message, ReadLog, Snapshot
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -163,7 +161,7 @@ class SaveWhileWaiting(Struct, frozen=True):
     waits: bool
 
 
-Effect: TypeAlias = (
+type Effect = (
     ToLighthouse
     | ToCoordinator
     | ToWorker

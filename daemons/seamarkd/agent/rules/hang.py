@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from seamark._base import job_settings
+from seamark._protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
+from seamark._runtime_config import RuntimeConfig
 from seamark._worker.activity.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
-from seamark.protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
-from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.detectors import NO_RANK_WORKS
 
 HOLDS = 0.2

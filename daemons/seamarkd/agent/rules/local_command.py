@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from seamark._base.environment import SEPARATE_STDERR
 from seamark._base.job_settings import MIRROR_INTERFACE
-from seamark.protocol.messages import JobSpec, KeepWarm, Message, PrepareJob, Roster
+from seamark._protocol.messages import JobSpec, KeepWarm, Message, PrepareJob, Roster
 
 
 def with_local_command(own: JobSpec, order: Message) -> Message:

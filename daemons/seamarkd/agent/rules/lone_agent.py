@@ -12,7 +12,7 @@ import signal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     AbortJob,
     JobAborted,
     JobSpec,

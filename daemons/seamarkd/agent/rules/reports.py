@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from seamark.protocol.codec import UnsendableError, encode
-from seamark.protocol.messages import MemberStarted, Message, WorkerExited
+from seamark._protocol.codec import UnsendableError, encode
+from seamark._protocol.messages import MemberStarted, Message, WorkerExited
 from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToLighthouse
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import JobSignalled, SignalJob
+from seamark._protocol.messages import JobSignalled, SignalJob
 from seamarkd.agent.rules.effects import Effect, SignalWorker, ToCoordinator
 from seamarkd.agent.rules.state import Node
 

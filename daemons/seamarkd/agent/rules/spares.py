@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from seamark._base.job_settings import SAVE_TIMEOUT
-from seamark.protocol.messages import JobSpec, KeepWarm, StopWorkers, WarmOrder, WarmReport, WarmState
+from seamark._protocol.messages import JobSpec, KeepWarm, StopWorkers, WarmOrder, WarmReport, WarmState
 from seamarkd.agent.rules.effects import Effect, Remember, TellImports, ToCoordinator, WarmUp
 from seamarkd.agent.rules.state import Job, Node
 from seamarkd.agent.rules.stops import Stops

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct, field
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import JobSpec, LastQuorum, MemberLost, Roster, StopWorkers, StoreAddress, StoreLost
+from seamark._protocol.messages import JobSpec, LastQuorum, MemberLost, Roster, StopWorkers, StoreAddress, StoreLost
 from seamarkd.agent.rules.effects import Effect, EndWorker, Introduce
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE, preemption_grace

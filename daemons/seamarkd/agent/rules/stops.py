@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import JobAborted, KeepWarm, Message, PrepareJob, Roster, StopWorkers, WorkersStopped
+from seamark._protocol.messages import JobAborted, KeepWarm, Message, PrepareJob, Roster, StopWorkers, WorkersStopped
 from seamarkd.agent.rules.effects import Effect, EndGrace, Remember, SkipSave, StopJobHere, TellWorkers, ToCoordinator
 from seamarkd.agent.rules.state import Job, Node
 

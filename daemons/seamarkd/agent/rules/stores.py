@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import PrepareFailed, PrepareJob, Roster, StoreAddress, StoreLost, StoreReady
+from seamark._protocol.messages import PrepareFailed, PrepareJob, Roster, StoreAddress, StoreLost, StoreReady
 from seamarkd.agent.rules.effects import Effect, Remember, StartKeeper, StartStore, ToCoordinator, ToLighthouse
 from seamarkd.agent.rules.reports import Reports
 from seamarkd.agent.rules.state import Job, Node

@@ -12,10 +12,9 @@ import signal
 from msgspec.structs import replace
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
-from seamark._worker.activity.progress import InHand
-from seamark.failures.backoff import SHORT_LIFE, pause
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import (
+from seamark._failures.backoff import SHORT_LIFE, pause
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import (
     OTHER_END,
     OTHER_NOTE,
     AbortJob,
@@ -35,6 +34,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
+from seamark._worker.activity.progress import InHand
 from seamarkd.agent.rules.effects import (
     Effect,
     EndWorker,

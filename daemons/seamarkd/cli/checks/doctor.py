@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.text import Text
 
 from seamark._base.unknown_variables import unknown_variables
-from seamark.protocol.setting_sources import config_files
+from seamark._protocol.setting_sources import config_files
 from seamarkd.cli.checks import host, network
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.database import database

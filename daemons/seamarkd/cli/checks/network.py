@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 
 from seamark._base.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
-from seamark.protocol.interfaces import each_address
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.interfaces import each_address
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.config_mismatch import key_mismatch
 from seamarkd.cluster.hostfile import HostfileError, parse

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from seamark._base.hostnames import is_loopback
-from seamark.protocol.interfaces import each_address, host_of
+from seamark._protocol.interfaces import each_address, host_of
 from seamarkd.config.settings import Settings
 
-Reach: TypeAlias = Literal["user", "group", "keys", "host", "network"]
+type Reach = Literal["user", "group", "keys", "host", "network"]
 """Who can access a cluster.
 
 In order: only its owner; the members of a group, each as themselves; the holders of its keys; every user of this host;

@@ -32,7 +32,7 @@ from seamark._base.environment import (
 )
 from seamark._base.job_settings import JOB_SECRET, SECRET
 from seamark._base.shell import seamark_command, shell_word
-from seamark.protocol.messages import STOPPED_RUN, CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
+from seamark._protocol.messages import STOPPED_RUN, CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.cli.options import config_option

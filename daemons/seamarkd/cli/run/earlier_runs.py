@@ -12,10 +12,10 @@ from pathlib import Path
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import RunRecord, TrainingStarted, only, read_events
 from seamark._auto.record.fingerprint import Sources
+from seamark._checkpoint_files.files import names_in, steps
 from seamark._objects.locations import any_store, store_at
 from seamark._storage.disk import snapshot_files
 from seamark._storage.memory.description import is_complete
-from seamark.checkpointing.files import names_in, steps
 
 
 class UndecidedError(OSError):

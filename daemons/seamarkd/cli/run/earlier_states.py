@@ -27,11 +27,11 @@ from seamark._base.passwords import without_secrets
 from seamark._base.shell import shell_command, shell_word
 from seamark._base.shortening import listed, shortened
 from seamark._base.shown_paths import shown_path
+from seamark._checkpoint_files.files import names_in
 from seamark._objects import bucket, credentials
 from seamark._objects.locations import any_store, store_at
-from seamark.checkpointing.files import names_in
-from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import FollowJob, FoundStates, JobSpec, SaveReport
+from seamark._protocol.legacy import takes_new_fields
+from seamark._protocol.messages import FollowJob, FoundStates, JobSpec, SaveReport
 from seamarkd.cli import job_history
 from seamarkd.cli.run import earlier_runs
 from seamarkd.cli.run.kept_files import environment_with

@@ -22,9 +22,9 @@ from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
-from seamark.protocol.codec import ProtocolError
-from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import (
+from seamark._protocol.codec import ProtocolError
+from seamark._protocol.legacy import takes_new_fields
+from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     SILENT_HOST,
     STOPPED_AS_DIFFERENT,

@@ -8,8 +8,8 @@ from functools import partial
 
 import msgspec
 
-from seamark.protocol.codec import MAX_BODY, ProtocolError
-from seamark.protocol.messages import Incident, Incidents, IncidentsRequest, JobStatus, RunHistory
+from seamark._protocol.codec import MAX_BODY, ProtocolError
+from seamark._protocol.messages import Incident, Incidents, IncidentsRequest, JobStatus, RunHistory
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.failures import dates_of

@@ -26,8 +26,8 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from seamark.protocol import interfaces
-from seamark.protocol.messages import CoordinatorStatus, JobSpec, RunHistory, StatusRequest
+from seamark._protocol import interfaces
+from seamark._protocol.messages import CoordinatorStatus, JobSpec, RunHistory, StatusRequest
 from seamarkd.agent.host.log_spool import LogSpools, spooling
 from seamarkd.cli.run.history_copy import HistoryCopy
 from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, Master, NameTaken, NewMaster

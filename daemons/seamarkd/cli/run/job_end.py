@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from seamark.protocol import messages
-from seamark.protocol.messages import JobStatus, Note
+from seamark._protocol import messages
+from seamark._protocol.messages import JobStatus, Note
 from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options
 from seamarkd.exit_codes import ABORTED, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from seamark._auto.record import names
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
 from seamark._base.urls import is_url
-from seamark.protocol.messages import FollowJob, Incidents, IncidentsRequest, JobSpec, JobStatus, Report, ReportRequest
+from seamark._protocol.messages import FollowJob, Incidents, IncidentsRequest, JobSpec, JobStatus, Report, ReportRequest
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.run.follower import Follower

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from seamark._base import job_settings
 from seamark._base.job_settings import SAVE_TIMEOUT
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     INTERRUPTED_BY_USER,
     OTHER_END,
     JobSignalled,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import JobSpec, JobStatus
+from seamark._protocol.messages import JobSpec, JobStatus
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
 from seamarkd.common.host_timeout import timeout_in
 from seamarkd.common.jobs import ENDED

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-PROGRAM = "seamark.program"
+PROGRAM = "seamark._program"
 """The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
 OPTIONS_FOR_RANKS = ("nproc_per_node", "gpu_binding", "cpu_binding", "independent", "virtual_local_rank")
 

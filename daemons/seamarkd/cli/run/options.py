@@ -7,19 +7,17 @@ import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import get_args
 
 import click
 
-from seamark.protocol.messages import CpuBinding, GpuBinding, Policy
+from seamark._protocol.messages import CpuBinding, GpuBinding, Policy
 from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import LocalPath, PathOrBucket, UserPath
 from seamarkd.cli.run.torchrun_options import (
     pet,
 )
 from seamarkd.cli.run.workers import WorkerCount
-
-F = TypeVar("F", bound=Callable[..., object])
 
 
 class NodeRange(click.ParamType[tuple[int, int]]):
@@ -299,7 +297,7 @@ _OPTIONS = (
 )
 
 
-def run_options(command: F) -> F:
+def run_options[F: Callable[..., object]](command: F) -> F:
     """Adds the options to a click command."""
     for option in reversed(_OPTIONS):
         command = option(command)

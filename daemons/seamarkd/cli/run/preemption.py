@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from seamark.protocol.messages import JobStatus, StopJob
+from seamark._protocol.messages import JobStatus, StopJob
 from seamarkd.agent.host.preemption_notice import Notice, watch_this_host
 from seamarkd.cli.run.job_signals import SHORTEST_GRACE
 from seamarkd.exit_codes import SUCCEEDED, TERMINATED

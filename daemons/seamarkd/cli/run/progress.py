@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
     DIFFERS,
     IS_RUNNING,

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from seamark._base.shortening import NOTE_IN_LOG
-from seamark.protocol.messages import JobStatus
+from seamark._protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import Piece
 from seamarkd.cli.rank_logs import Log, RankLogs
 from seamarkd.cli.run.nonblocking_output import drain_stderr, write_all

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from seamark.protocol.messages import JobStatus
+from seamark._protocol.messages import JobStatus
 
 WARNING = (
     "warning: the script is started again, and this job had not begun a training under --auto-resume or seamark.track. "

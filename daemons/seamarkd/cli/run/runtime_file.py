@@ -5,18 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from seamark._base.text_files import read_text
 from seamark._base.toml_files import read_toml
-from seamark.protocol.messages import FailurePattern
-from seamark.runtime_config import RuntimeConfig
+from seamark._protocol.messages import FailurePattern
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.settings import SettingsError
-
-T = TypeVar("T")
 
 
 def read_runtime(file: Path) -> tuple[str, list[FailurePattern]]:
@@ -59,7 +56,7 @@ def _patterns(given: object, problems: list[str]) -> list[FailurePattern]:
     return list(found.values())
 
 
-def _collected(problems: list[str], make: Callable[[], T]) -> T | None:
+def _collected[T](problems: list[str], make: Callable[[], T]) -> T | None:
     """The result of ``make``; None if it raised a ValueError, whose lines are added to the problems."""
     try:
         return make()

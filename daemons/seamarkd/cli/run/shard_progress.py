@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from seamark.protocol.messages import DatasetStatus
+from seamark._protocol.messages import DatasetStatus
 
 SAMPLES = 64
 SAMPLE_INTERVAL = 1.0

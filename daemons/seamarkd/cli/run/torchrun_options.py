@@ -12,15 +12,13 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.shell_completion import get_completion_class
 
 from seamarkd.cli.run.shown_ranks import PREFIX, LocalRanks, ShownRanks, Streams
 from seamarkd.config.rendezvous import RendezvousOptions
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 NO_RENDEZVOUS = "Seamark's daemons know where the ranks run"
 OWN_LOG = "each rank writes to a log file of its own (--log-dir)"
@@ -165,7 +163,7 @@ def pet(option: str) -> str:
     return f"PET_{option.removeprefix('--').replace('-', '_').upper()}"
 
 
-def torchrun_options(command: F) -> F:
+def torchrun_options[F: Callable[..., Any]](command: F) -> F:
     """Adds the options to a command, which gets their values from ``given_options``."""
     for names, settings in reversed(_OPTIONS):
         variables = [pet(names[-1]), *settings.pop("variables", ())]
@@ -212,7 +210,7 @@ def _print_completion(ctx: click.Context, param: click.Parameter, value: str | N
     ctx.exit()
 
 
-def print_completion_option(command: F) -> F:
+def print_completion_option[F: Callable[..., Any]](command: F) -> F:
     """Adds ``--print-completion SHELL``."""
     return click.option(
         "--print-completion",

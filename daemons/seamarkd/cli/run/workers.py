@@ -39,7 +39,7 @@ from seamark._base.job_settings import (
 from seamark._base.unknown_variables import unknown_variables
 from seamark._objects.credentials import FIRST_ACCESS
 from seamark._objects.locations import problem_with
-from seamark.protocol.messages import CoordinatorStatus, StatusRequest
+from seamark._protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.loading import VARIABLES
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator

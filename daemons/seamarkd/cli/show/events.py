@@ -14,8 +14,8 @@ import click
 
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
-from seamark.protocol.cause_codes import without_reporter
-from seamark.protocol.messages import (
+from seamark._protocol.cause_codes import without_reporter
+from seamark._protocol.messages import (
     CoordinatorStatus,
     Event,
     EventBeat,

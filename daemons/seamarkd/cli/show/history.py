@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     IS_RUNNING,
     Decisions,
     DecisionsRequest,

@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Incident
+from seamark._protocol.messages import Incident
 from seamarkd.agent.host.log_directories import find_log_directory, jobs_with_logs
 from seamarkd.agent.host.log_reading import by_rank
 from seamarkd.cli.options import config_option

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from seamark.protocol.messages import Dataset, Datasets, DatasetsRequest, ShardEntry, ShardsPage, ShardsRequest
+from seamark._protocol.messages import Dataset, Datasets, DatasetsRequest, ShardEntry, ShardsPage, ShardsRequest
 from seamarkd.cli.options import config_option, copies_option
 from seamarkd.cli.records import Source, source_of, stored_job
 from seamarkd.common.jobs import ENDED

@@ -11,7 +11,7 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
-from seamark.protocol.messages import Incident, Stamps
+from seamark._protocol.messages import Incident, Stamps
 from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import beginning, on_one_clock, segments, total

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from seamark.protocol.messages import Report, ReportRequest
+from seamark._protocol.messages import Report, ReportRequest
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.options import config_option, jobs_option

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import DIFFERS, FaultCost
+from seamark._protocol.messages import DIFFERS, FaultCost
 from seamarkd.common.counts import counted
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import in_words

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from seamark.protocol.default_addresses import own_addresses
-from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.default_addresses import own_addresses
+from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.programs import running_settings

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Self
 
-from seamark.protocol.messages import Event, EventBeat, FailureEvent, FollowJob, JobStatus
+from seamark._protocol.messages import Event, EventBeat, FailureEvent, FollowJob, JobStatus
 from seamarkd.cli.show.status_tables import Fault
 from seamarkd.common.detectors import is_planned
 from seamarkd.config.addresses import connectable

@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Incident
+from seamark._protocol.messages import Incident
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.options import UserPath, config_option, copies_option, jobs_option

@@ -8,7 +8,7 @@ from rich.text import Text
 
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import WHOLE_LIST
-from seamark.protocol.messages import DIFFERS, Failure, Incident, ResumeCheck, ShardDecision
+from seamark._protocol.messages import DIFFERS, Failure, Incident, ResumeCheck, ShardDecision
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.show.history import History, Target
 from seamarkd.common.counts import counted

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import psutil
 
-from seamark.protocol.messages import CoordinatorStatus, JobStatus, StatusRequest, StopJob
+from seamark._protocol.messages import CoordinatorStatus, JobStatus, StatusRequest, StopJob
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.checks.config_mismatch import unix_addresses
 from seamarkd.cli.options import config_option

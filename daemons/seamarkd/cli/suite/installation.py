@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from seamark.protocol.setting_sources import host_file
+from seamark._protocol.setting_sources import host_file
 from seamarkd.cli.suite.systemd import BootService
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
 from seamarkd.config.host_file import as_toml

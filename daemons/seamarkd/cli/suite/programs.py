@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 import seamarkd
-from seamark.protocol.default_addresses import own_addresses
+from seamark._protocol.default_addresses import own_addresses
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from seamark._base.shortening import listed
-from seamark.protocol.interfaces import each_address
+from seamark._protocol.interfaces import each_address
 from seamarkd.cli.options import UserPath, config_option
 from seamarkd.cli.suite.programs import locked_run_directory, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of

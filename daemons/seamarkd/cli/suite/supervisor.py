@@ -16,7 +16,7 @@ import msgspec
 import psutil
 from supervisor.xmlrpc import SupervisorTransport  # type: ignore[import-untyped]
 
-from seamark.protocol.own_cluster import supervisord_of
+from seamark._protocol.own_cluster import supervisord_of
 from seamarkd.config.settings import Settings
 from seamarkd.remote.errors import CommandError
 

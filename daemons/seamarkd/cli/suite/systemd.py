@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from seamark._base.shell import shell_word
-from seamark.protocol.default_addresses import SESSION_DIRECTORIES
+from seamark._protocol.default_addresses import SESSION_DIRECTORIES
 from seamarkd.cli.suite.programs import conf_directory
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
 from seamarkd.config.slots import AMD_VARIABLES, NVIDIA_VARIABLES, ORDER_VARIABLE

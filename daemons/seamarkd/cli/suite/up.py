@@ -15,11 +15,11 @@ import click
 
 from seamark._base.shortening import listed
 from seamark._base.system_calls import why_unsupported
-from seamark.protocol.authority import KeyRole
-from seamark.protocol.interfaces import PEER, bracketed, each_address
-from seamark.protocol.messages import CoordinatorStatus, NodeStatus
-from seamark.protocol.own_cluster import SOCKETS_VARIABLE
-from seamark.protocol.setting_sources import named_file
+from seamark._protocol.authority import KeyRole
+from seamark._protocol.interfaces import PEER, bracketed, each_address
+from seamark._protocol.messages import CoordinatorStatus, NodeStatus
+from seamark._protocol.own_cluster import SOCKETS_VARIABLE
+from seamark._protocol.setting_sources import named_file
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import ADVICE, suite_access

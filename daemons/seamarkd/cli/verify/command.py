@@ -14,9 +14,9 @@ import click
 
 from seamark._base.environment import CHECKPOINT_DIR
 from seamark._base.shortening import listed
-from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_kills, tolerance_of
-from seamark.verifying.guard import has_landlock
-from seamark.verifying.records import ProbePlan
+from seamark._verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_kills, tolerance_of
+from seamark._verifying.guard import has_landlock
+from seamark._verifying.records import ProbePlan
 from seamarkd.cli.options import UserPath
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._base.shortening import listed, shortened
-from seamark.protocol.messages import DIFFERS, INCOMPLETE
-from seamark.verifying.comparison import Pair, Tolerance, differences, lengths, pairs, resumed_at, typical_step
-from seamark.verifying.records import Kill, Trace, ValueDigest
+from seamark._protocol.messages import DIFFERS, INCOMPLETE
+from seamark._verifying.comparison import Pair, Tolerance, differences, lengths, pairs, resumed_at, typical_step
+from seamark._verifying.records import Kill, Trace, ValueDigest
 from seamarkd.common.counts import counted
 
 ROUNDING = 1e-5

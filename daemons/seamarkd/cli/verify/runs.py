@@ -20,7 +20,7 @@ import click
 from msgspec.structs import replace
 
 from seamark._base.environment import VERIFY_SEED
-from seamark.verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
+from seamark._verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.terminal import can_redraw
 from seamarkd.cli.verify.scratch import Scratch
@@ -117,7 +117,7 @@ class Runs:
         command += ["--max-restarts", "10" if kills else "0"]
         if self._plan.is_command:
             command += ["--", sys.executable, "-P"]
-        command += ["-m", "seamark.verifying", str(files.directory)]
+        command += ["-m", "seamark._verifying", str(files.directory)]
         with (files.directory / "terminal.log").open("w+", errors="replace") as terminal:
             job = subprocess.Popen(
                 [*command, *self._command],

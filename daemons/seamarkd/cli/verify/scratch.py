@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from seamark.verifying.guard import is_within
+from seamark._verifying.guard import is_within
 
 
 class Scratch:

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Incident, Roster
+from seamark._protocol.messages import Incident, Roster
 from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.shards.records import SavedShards
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from seamark.protocol.messages import RANKS_FINISHED, WorkerExited
+from seamark._protocol.messages import RANKS_FINISHED, WorkerExited
 from seamarkd.common.counts import counted
 from seamarkd.common.detectors import bad_step_in
 from seamarkd.common.hardware_signs import sign_in_exit

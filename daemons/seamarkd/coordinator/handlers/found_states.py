@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
-from seamark.protocol.messages import FoundStates, JobSpec
+from seamark._protocol.messages import FoundStates, JobSpec
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.jobs.job import Job

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from seamark._base.shell import seamark_command
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     Acknowledged,
     DecisionsRequest,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import CodeAccepted, JobCode
+from seamark._protocol.messages import CodeAccepted, JobCode
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist

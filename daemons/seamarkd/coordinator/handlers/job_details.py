@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import JobDetails, JobSpec, SlotHolder
+from seamark._protocol.messages import JobDetails, JobSpec, SlotHolder
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster

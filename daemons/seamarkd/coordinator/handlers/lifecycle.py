@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from seamark._base.environment import COMMAND
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import listed, shortened, without_full_stop
-from seamark.failures.backoff import SHORT_LIFE, pause
-from seamark.protocol.messages import (
+from seamark._failures.backoff import SHORT_LIFE, pause
+from seamark._protocol.messages import (
     BUCKET_UNREACHABLE,
     HOSTS_MISSING,
     OTHER_END,

@@ -10,8 +10,8 @@ import math
 
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import without_full_stop
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import (
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import (
     RANKS,
     RANKS_FINISHED,
     REPAIRED,

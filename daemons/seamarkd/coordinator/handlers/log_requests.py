@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog, Refused
+from seamark._protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog, Refused
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.node_history import SILENT, NodeHistory
 from seamarkd.coordinator.model.cluster import Cluster

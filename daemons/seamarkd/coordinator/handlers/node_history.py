@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened
-from seamark.protocol.messages import Failure, NodeEvent, NodeStatus
+from seamark._protocol.messages import Failure, NodeEvent, NodeStatus
 from seamarkd.common.jobs import first_line
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.nodes.links import unreachable

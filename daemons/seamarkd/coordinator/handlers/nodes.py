@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable
 
 from seamark._base.shortening import listed
-from seamark.protocol.interfaces import host_of
-from seamark.protocol.messages import (
+from seamark._protocol.interfaces import host_of
+from seamark._protocol.messages import (
     Acknowledged,
     Beat,
     BeatAnswer,

@@ -9,7 +9,7 @@ from contextlib import suppress
 from seamark._base.environment import COMMAND, LEAVE_SLOW_HOSTS
 from seamark._base.passwords import without_secrets
 from seamark._base.shell import shell_command
-from seamark.protocol.messages import JobProgress, Pace, PaceRequest
+from seamark._protocol.messages import JobProgress, Pace, PaceRequest
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster

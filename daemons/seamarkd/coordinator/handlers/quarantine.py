@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     NOT_THE_HOST,
     OTHER_NOTE,
     Cause,

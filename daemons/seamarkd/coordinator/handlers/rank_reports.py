@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from seamark._base.job_settings import LEAVE_OUT
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     AbortJob,
     BucketReport,
     DrillReport,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import Cause, Failure, MemberLost, NodesProbed, ProbeNodes, Slot
+from seamark._protocol.messages import Cause, Failure, MemberLost, NodesProbed, ProbeNodes, Slot
 from seamarkd.common.detectors import CUT_OFF
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.failures import Failures

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Cause,
     Decisions,
     DecisionsRequest,
@@ -27,7 +27,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
-from seamark.runtime_config import RuntimeConfig
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.effects import Send
 from seamarkd.common.failure_patterns import Pattern, job_patterns
 from seamarkd.common.jobs import ENDED

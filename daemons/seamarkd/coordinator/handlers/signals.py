@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.protocol.messages import JobSignalled, SignalJob
+from seamark._protocol.messages import JobSignalled, SignalJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect

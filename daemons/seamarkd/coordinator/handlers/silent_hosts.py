@@ -12,8 +12,8 @@ import math
 from collections.abc import Collection
 
 from seamark._base.shortening import listed
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause, Failure, Slot
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause, Failure, Slot
 from seamarkd.common.detectors import IS_GONE, MISSED_HEARTBEATS, UNKNOWN
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle

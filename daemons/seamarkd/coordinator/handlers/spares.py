@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 from collections import Counter
 
-from seamark.protocol.codec import UnsendableError, encode
-from seamark.protocol.messages import JobImports, KeepWarm, WarmOrder, WarmReport
+from seamark._protocol.codec import UnsendableError, encode
+from seamark._protocol.messages import JobImports, KeepWarm, WarmOrder, WarmReport
 from seamarkd.common.counts import counted
 from seamarkd.common.effects import Send
 from seamarkd.common.last_lines import RUNS

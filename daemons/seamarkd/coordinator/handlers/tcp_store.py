@@ -7,7 +7,7 @@ the lighthouse is told.
 
 from __future__ import annotations
 
-from seamark.protocol.messages import PrepareFailed, PrepareJob, StoreAddress, StoreLost, StoreReady
+from seamark._protocol.messages import PrepareFailed, PrepareJob, StoreAddress, StoreLost, StoreReady
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.jobs.job import Job, slots_by_node, take_store

@@ -12,8 +12,8 @@ from itertools import islice
 
 from msgspec import Struct, field
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause, Failure, NodeLost, NodesProbed, ProbeNodes, Slot, WorkersStopped
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause, Failure, NodeLost, NodesProbed, ProbeNodes, Slot, WorkersStopped
 from seamarkd.common.detectors import REBOOTED, UNKNOWN
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures

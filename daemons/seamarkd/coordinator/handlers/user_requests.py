@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from seamark._base.shell import shell_word
 from seamark._base.shortening import shortened
-from seamark.protocol.codec import MAX_BODY
-from seamark.protocol.interfaces import host_of
-from seamark.protocol.messages import (
+from seamark._protocol.codec import MAX_BODY
+from seamark._protocol.interfaces import host_of
+from seamark._protocol.messages import (
     CheckSummary,
     CoordinatorStatus,
     FollowJob,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
 from seamarkd.common.detectors import COORDINATOR, NO_RANK_WORKS
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.reachability import Reachability

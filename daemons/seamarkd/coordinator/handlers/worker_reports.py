@@ -6,8 +6,8 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import (
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import (
     BUCKET_UNREACHABLE,
     IN_MEMORY,
     ON_OTHER_HOST,

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.environment import COMMAND
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
     INCIDENT_OUTCOMES,
     OUTCOMES,

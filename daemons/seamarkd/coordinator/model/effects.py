@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Incident, Message, SubmitJob
+from seamark._protocol.messages import Incident, Message, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.model.jobs.job import Job
@@ -54,7 +53,7 @@ class NotifyFollowers(Struct, frozen=True):
     job: str
 
 
-Effect: TypeAlias = Send | ToLighthouse | Persist | DeleteJob | ShardChanges | NotifyFollowers | LoadPreviousRun
+type Effect = Send | ToLighthouse | Persist | DeleteJob | ShardChanges | NotifyFollowers | LoadPreviousRun
 
 
 class CopyResult(Struct, frozen=True):

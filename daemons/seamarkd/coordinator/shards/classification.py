@@ -21,8 +21,8 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.failures.cuda import says_context_lost
-from seamark.failures.kinds import Kind, is_kind
+from seamark._failures.cuda import says_context_lost
+from seamark._failures.kinds import Kind, is_kind
 from seamarkd.common.failure_patterns import DEFAULT_PATTERNS, LINE_EXAMINED, SHOWN, Pattern
 from seamarkd.common.worker_exits import CRASHES, signal_name
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from seamark.failures.kinds import is_kind
-from seamark.protocol.messages import LeftOut, ReportFailure, ShardDecision
-from seamark.runtime_config import RuntimeConfig
+from seamark._failures.kinds import is_kind
+from seamark._protocol.messages import LeftOut, ReportFailure, ShardDecision
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import Pattern
 from seamarkd.coordinator.shards.classification import Evidence, classify
 from seamarkd.coordinator.shards.ledger import Account, Lease, Ledger, ShardState

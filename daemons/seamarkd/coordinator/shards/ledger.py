@@ -21,7 +21,7 @@ from enum import IntEnum
 import msgspec
 from msgspec import Struct
 
-from seamark.protocol.messages import Dataset, DatasetStatus, LeftOut
+from seamark._protocol.messages import Dataset, DatasetStatus, LeftOut
 from seamarkd.coordinator.shards.retry import Budgets
 
 MAX_HELD = 512

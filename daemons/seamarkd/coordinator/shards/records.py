@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from seamark.protocol.messages import Dataset, ShardAnswer, ShardDecision
+from seamark._protocol.messages import Dataset, ShardAnswer, ShardDecision
 from seamarkd.coordinator.shards.ledger import ShardRow
 
 

@@ -21,12 +21,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset, Resume
+from seamark._protocol.messages import Dataset, Resume
 from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.retry import Budgets
 
 if TYPE_CHECKING:
-    from seamark.protocol.messages import ShardDecision
+    from seamark._protocol.messages import ShardDecision
     from seamarkd.coordinator.shards.records import SavedDataset
 
 NO_RESUME = "--no-resume begins with nothing done"

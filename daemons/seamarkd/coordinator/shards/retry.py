@@ -26,7 +26,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.runtime_config import RuntimeConfig
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.shards.classification import Verdict
 
 MAX_FAILED_BATCHES = 1_000

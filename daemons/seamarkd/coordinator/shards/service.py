@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CheckpointShard,
     CompletedShard,
     CompleteShard,
@@ -31,7 +31,7 @@ from seamark.protocol.messages import (
     ShardLease,
     ShardRequest,
 )
-from seamark.runtime_config import RuntimeConfig
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import DEFAULT_PATTERNS, Pattern
 from seamarkd.coordinator.shards import texts
 from seamarkd.coordinator.shards.classification import Evidence

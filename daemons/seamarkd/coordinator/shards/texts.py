@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Dataset
+from seamark._protocol.messages import Dataset
 from seamarkd.common.counts import counted
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Holder, Ledger, ShardState
 
@@ -68,7 +68,7 @@ def _samples(ledger: Ledger, shard: int, batch: int) -> str:
     if ledger.spec.shuffle_seed < 0:
         return f" (samples {listed(f'{start}-{stop - 1}' if stop - start > 1 else start for start, stop in spans)})"
     # Imported only when needed: numpy takes more memory than the rest of this daemon.
-    from seamark.sharded.shuffle import shuffled
+    from seamark._shards.shuffle import shuffled
 
     epoch = shard // ledger.spec.per_epoch
     numbers = [shuffled(*span, ledger.spec.size, ledger.spec.shuffle_seed, epoch).tolist() for span in spans]

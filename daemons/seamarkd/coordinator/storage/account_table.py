@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from seamark.protocol.messages import FaultCost, JobTime, Report, ReportRequest
+from seamark._protocol.messages import FaultCost, JobTime, Report, ReportRequest
 from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.model.training.accounting import midnight, next_midnight
 from seamarkd.coordinator.storage.changes import Change, Sql

@@ -7,7 +7,7 @@ a commit succeeded whose connection broke, so a list has the same result if it r
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,7 @@ from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.environment_cleanup import without_old_environment
 from seamarkd.coordinator.storage.reader import DatabaseReader
 
-Row: TypeAlias = Sequence[Any]
+type Row = Sequence[Any]
 """The values of all columns of a table, in their order."""
 
 
@@ -59,7 +59,7 @@ class Sql(NamedTuple):
     parameters: Sequence[str | int] = ()
 
 
-Change: TypeAlias = Put | PutShards | Delete | Sql
+Change = Put | PutShards | Delete | Sql
 
 REPLACE_SHARD = """
 ON CONFLICT (dataset, shard) DO UPDATE SET

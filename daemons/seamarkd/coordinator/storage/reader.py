@@ -7,12 +7,12 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
+from seamark._protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
 from seamarkd.common.json_records import from_json
 from seamarkd.common.older_releases import from_stored
 from seamarkd.coordinator.model.failures.incidents import KEPT
@@ -25,8 +25,6 @@ from seamarkd.coordinator.shards.service import DECISION_HISTORY
 from seamarkd.errors import DatabaseFileError
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Rows(Protocol):
@@ -206,7 +204,7 @@ def open_read_only(path: Path, *, copy: bool = False) -> Iterator[DatabaseReader
 _unpack = msgspec.msgpack.Decoder(ShardAnswer).decode
 
 
-def _decode_or_fail(what: str, record: bytes, kind: type[T]) -> T:
+def _decode_or_fail[T](what: str, record: bytes, kind: type[T]) -> T:
     """Decodes a record without which the coordinator can't handle a job."""
     try:
         return from_json(record, kind)
@@ -214,7 +212,7 @@ def _decode_or_fail(what: str, record: bytes, kind: type[T]) -> T:
         raise DatabaseFileError(f"{what} can't be read ({error}): start the Seamark that wrote it") from None
 
 
-def _decode_readable(what: str, rows: Iterable[tuple[bytes]], kind: type[T]) -> list[T]:
+def _decode_readable[T](what: str, rows: Iterable[tuple[bytes]], kind: type[T]) -> list[T]:
     """Decodes the records that this release can read. They are history, so the others can be left out."""
     found, unreadable = [], ""
     for (record,) in rows:

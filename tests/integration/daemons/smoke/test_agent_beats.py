@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import zmq
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import Beat, BeatAnswer, Message, NodeGpus, NodeHello
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import Beat, BeatAnswer, Message, NodeGpus, NodeHello
+from seamark._protocol.sockets import make_socket
 from seamarkd.agent.actions.sockets import AgentSockets
 from seamarkd.agent.rules.core import Agent
 from seamarkd.lighthouse.shell import LighthouseShell

@@ -14,8 +14,8 @@ import zmq
 
 import seamarkd.lighthouse
 from harness.ports import address_without_answer
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     BeatAnswer,
     FailureEvent,
     Join,
@@ -29,7 +29,7 @@ from seamark.protocol.messages import (
     Slot,
     StoreAddress,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd.lighthouse.shell import LighthouseShell
 from support.checkout import ROOT
 from support.job_specs import job_spec

@@ -10,17 +10,16 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TypeVar
 
 import pytest
 import zmq
 
 import seamark
-from seamark.listening import Delivery
-from seamark.listening.connection import REPEAT_INTERVAL, topics
-from seamark.listening.inbox import ListenerClosedError
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._listener.connection import REPEAT_INTERVAL, topics
+from seamark._listener.inbox import ListenerClosedError
+from seamark._listener.tracker import Delivery
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     RANKS,
     REPLICAS,
     Acknowledged,
@@ -40,7 +39,7 @@ from seamark.protocol.messages import (
     SnapshotRequest,
     StoreAddress,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd import lighthouse
 from seamarkd.lighthouse import Served
 from seamarkd.lighthouse.events import EventLog
@@ -50,7 +49,6 @@ from support.suite import free_ports
 
 pytestmark = pytest.mark.replicas
 
-T = TypeVar("T", bound=Message)
 PATIENCE = 20.0
 KILLED = Cause(kind="signal", status=9, text="killed by SIGKILL")
 
@@ -76,7 +74,7 @@ class Peer:
         self._socket = make_socket(self._context, zmq.DEALER)
         self._socket.connect(address)
 
-    def ask(self, message: Message, answer: type[T]) -> T:
+    def ask[T: Message](self, message: Message, answer: type[T]) -> T:
         self._socket.send_multipart(encode(message))
         while self._socket.poll(PATIENCE * 1_000):
             received = decode(self._socket.recv_multipart())

@@ -3,7 +3,7 @@
 import venv
 import zipfile
 
-from seamark.protocol.releases import VERSION
+from seamark._protocol.releases import VERSION
 from support.checkout import ROOT
 from support.installations import check_job_of_wheel
 

@@ -34,15 +34,15 @@ def test_a_running_worker_still_imports_its_own_seamark_after_the_copy_was_remov
     script = f"""
 import shutil, seamark
 shutil.rmtree({str(directory / "code")!r})
-from seamark.failures import backoff
+from seamark._failures import backoff
 print(backoff.__file__, len(backoff.__loader__.get_source(backoff.__name__)))
 """
 
     async def scenario() -> None:
         async with keeper(directory, code_directory=str(directory / "code")) as session:
             exited, printed = await session.run("worker", session.script(script), env=env)
-            size = len((CLIENT / "seamark/failures/backoff.py").read_text())
-            assert printed == f"{directory}/code/copy/site-packages/seamark/failures/backoff.py {size}\n"
+            size = len((CLIENT / "seamark/_failures/backoff.py").read_text())
+            assert printed == f"{directory}/code/copy/site-packages/seamark/_failures/backoff.py {size}\n"
             assert exited.status == 0
             assert not (directory / "code").exists(), "an import must not leave a part of a copy"
 

@@ -18,9 +18,8 @@ import torch.distributed as dist
 
 import seamark
 import seamarkd.lighthouse
-from seamark.manager import Manager, Quorum, QuorumTimeout
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     REPLICAS,
     Acknowledged,
     InjectFailure,
@@ -30,6 +29,7 @@ from seamark.protocol.messages import (
     SnapshotRequest,
     StatusRequest,
 )
+from seamark.manager import Manager, Quorum, QuorumTimeout
 from support.proofs import size
 from support.replica_training import train_through_kills
 from support.standalone import wait_for

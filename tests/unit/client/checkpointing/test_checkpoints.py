@@ -29,9 +29,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark import checkpoints
+from seamark._checkpoint_files import digests, places, saving
 from seamark._worker.activity import progress
 from seamark._worker.activity.canaries import worker_page
-from seamark.checkpointing import digests, places, saving
 from seamark.checkpoints import Checkpoint, CheckpointError
 from support.file_size_limit import file_size_limit
 

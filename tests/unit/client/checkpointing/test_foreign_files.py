@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from seamark import checkpoints
-from seamark.checkpointing import digests, saving
+from seamark._checkpoint_files import digests, saving
 from seamark.checkpoints import CheckpointError
 
 FOREIGN = (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.failures.backoff import IMMEDIATE, LONGEST, pause
+from seamark._failures.backoff import IMMEDIATE, LONGEST, pause
 
 
 def test_the_first_restarts_are_immediate_and_later_pauses_double_up_to_a_limit() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from seamark.failures.cuda import CONTEXT_LOST, loses_context, says_context_lost
+from seamark._failures.cuda import CONTEXT_LOST, loses_context, says_context_lost
 
 CODES = (226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911)
 """Those of which ``driver_types.h`` of CUDA 13.0 says that the process must be terminated and relaunched."""

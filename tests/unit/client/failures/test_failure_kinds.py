@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 import seamark
-from seamark.failures import exceptions
-from seamark.failures.exceptions import kind_of, map_failure
-from seamark.failures.kinds import KINDS
+from seamark._failures import exceptions
+from seamark._failures.exceptions import kind_of, map_failure
+from seamark._failures.kinds import KINDS
 
 
 @pytest.fixture(autouse=True)
@@ -153,7 +153,7 @@ def test_map_failure_refuses_an_unknown_kind(wrong: Any) -> None:
 
 def test_failure_kinds_work_without_importing_torch() -> None:
     code = (
-        "import seamark, sys; from seamark.failures.exceptions import kind_of; seamark.map_failure(KeyError, 'oom');"
+        "import seamark, sys; from seamark._failures.exceptions import kind_of; seamark.map_failure(KeyError, 'oom');"
         "print(kind_of(KeyError()), kind_of(MemoryError()), 'torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

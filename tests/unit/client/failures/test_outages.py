@@ -18,7 +18,7 @@ from urllib.request import urlopen
 import pytest
 
 from seamark._base.exceptions import RestartAbort
-from seamark.failures.outages import outage_in
+from seamark._failures.outages import outage_in
 
 
 class ShardUnavailable(ConnectionError):

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from seamark._protocol.messages import StoreAddress
+from seamark._replicas.process_group import GroupUnavailable, ReconfigurableGroup
 from seamark._worker.errors.error_report import is_communication_error
 from seamark.inprocess.exceptions import StoreUnreachableError
 from seamark.inprocess.spare_store import SpareStore
-from seamark.protocol.messages import StoreAddress
-from seamark.replicas.process_group import GroupUnavailable, ReconfigurableGroup
 from support.descriptors import descriptors
 from support.standalone import wait_for
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from seamark.store import counters
-from seamark.store.state_dict import MAX_BYTES, StateDict
+from seamark._shared_state import counters
+from seamark._shared_state.state_dict import MAX_BYTES, StateDict
 
 
 @pytest.fixture

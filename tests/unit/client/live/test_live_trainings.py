@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._checkpoint_files import job_lock
 from seamark._engine.trainings import Training, WrongDirectory, identify
 from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._storage.memory.slots import slots_in
-from seamark.checkpointing import job_lock
 from seamark.live.live import Live
 
 FOLD_0 = Training(0, (0, 0), "/fold0", has_ended=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.authority import MAY_SEND, Receiver, Role, refusal
-from seamark.protocol.messages import (
+from seamark._protocol.authority import MAY_SEND, Receiver, Role, refusal
+from seamark._protocol.messages import (
     TYPES,
     AbortJob,
     Beat,

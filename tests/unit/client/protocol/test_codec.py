@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol import messages
-from seamark.protocol.codec import MAX_BODY, SMALL_BODY, ProtocolError, Reason, decode, encode
-from seamark.protocol.messages import TYPES, VERSION, Beat, FailureEvent, JobSpec, Message, SubmitJob
-from seamark.protocol.messages.base import by_number
+from seamark._protocol import messages
+from seamark._protocol.codec import MAX_BODY, SMALL_BODY, ProtocolError, Reason, decode, encode
+from seamark._protocol.messages import TYPES, VERSION, Beat, FailureEvent, JobSpec, Message, SubmitJob
+from seamark._protocol.messages.base import by_number
 
 BEAT = encode(Beat(node="n0", incarnation="i", sequence=1))
 
@@ -129,7 +129,7 @@ def test_the_decoders_for_small_and_large_bodies_agree(data: st.DataObject) -> N
     found = []
     for small in (SMALL_BODY, -1):
         with pytest.MonkeyPatch.context() as patched:
-            patched.setattr("seamark.protocol.codec.SMALL_BODY", small)
+            patched.setattr("seamark._protocol.codec.SMALL_BODY", small)
             try:
                 found.append(decode(frames))
             except ProtocolError as error:
@@ -150,7 +150,7 @@ def test_invalid_utf8_is_kept_in_file_names_and_replaced_in_text_for_display() -
 def test_a_planted_defect_makes_the_round_trip_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     message = Beat(node="n0", incarnation="i", sequence=1)
     other = msgpack.packb({"node": "x", "incarnation": "i", "sequence": 1})
-    monkeypatch.setattr("seamark.protocol.codec._encode_body", lambda m: other)
+    monkeypatch.setattr("seamark._protocol.codec._encode_body", lambda m: other)
     assert decode(encode(message)) != message
 
 

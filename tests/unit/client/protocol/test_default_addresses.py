@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol import setting_sources
-from seamark.protocol.own_cluster import (
+from seamark._protocol import setting_sources
+from seamark._protocol.own_cluster import (
     TCP_OF_0_1_0,
     connectable,
     default_addresses,
@@ -94,7 +94,7 @@ def test_the_run_directory_is_created_at_once_in_a_world_writable_parent(tmp_pat
 def test_a_client_without_an_address_finds_the_lighthouse_of_its_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("seamark.protocol.default_addresses.SHARED", tmp_path / "shared")
+    monkeypatch.setattr("seamark._protocol.default_addresses.SHARED", tmp_path / "shared")
     environ = {"XDG_RUNTIME_DIR": str(tmp_path)}
     assert find_lighthouse(environ=environ)[:2] == ("", "")
     place = tmp_path / "seamark/suite"

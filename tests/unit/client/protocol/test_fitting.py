@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from seamark.protocol.codec import MAX_BODY, UnsendableError, decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import MAX_BODY, UnsendableError, decode, encode
+from seamark._protocol.messages import (
     TYPES,
     Cause,
     CompleteShard,

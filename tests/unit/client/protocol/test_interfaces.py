@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol import interfaces
-from seamark.protocol.interfaces import (
+from seamark._protocol import interfaces
+from seamark._protocol.interfaces import (
     Interface,
     host_of,
     interface_with,

@@ -13,10 +13,10 @@ import zmq.utils.z85
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol import zap
-from seamark.protocol.keys import AllowList, Key, KeysError, client_key, own, read, revoke, write
-from seamark.protocol.messages import Beat, StatusRequest
-from seamark.protocol.sockets import new_pair
+from seamark._protocol import zap
+from seamark._protocol.keys import AllowList, Key, KeysError, client_key, own, read, revoke, write
+from seamark._protocol.messages import Beat, StatusRequest
+from seamark._protocol.sockets import new_pair
 from support.keyring import keyring, make
 
 NOBODY = AllowList(Path("/nonexistent"))

@@ -15,9 +15,9 @@ import pytest
 import zmq
 
 from programs.message_shapes import shapes
-from seamark.protocol.codec import ProtocolError, Reason, decode, encode
-from seamark.protocol.legacy import takes_new_fields
-from seamark.protocol.messages import (
+from seamark._protocol.codec import ProtocolError, Reason, decode, encode
+from seamark._protocol.legacy import takes_new_fields
+from seamark._protocol.messages import (
     VERSION,
     BeatAnswer,
     Cause,
@@ -32,7 +32,7 @@ from seamark.protocol.messages import (
     StopJob,
     Welcome,
 )
-from seamark.protocol.sockets import make_socket
+from seamark._protocol.sockets import make_socket
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.runtime.channel import Channel
 from support.checkout import PROGRAMS

@@ -7,7 +7,7 @@ import socket
 import pytest
 import zmq
 
-from seamark.protocol.sockets import bind, connect, make_socket
+from seamark._protocol.sockets import bind, connect, make_socket
 from seamarkd.config.addresses import connectable
 from seamarkd.runtime.job_ports import candidates
 

@@ -1,6 +1,6 @@
 """The topics of events, which lighthouses and subscribers of all releases have in common."""
 
-from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic, topics
+from seamark._protocol.topics import EVENT_BEAT_TOPIC, topic, topics
 
 
 def test_a_subscriber_of_one_job_gets_its_events_and_the_beat() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from seamark.replicas.collectives import Collectives  # noqa: E402
+from seamark._replicas.collectives import Collectives  # noqa: E402
 
 
 def test_a_successful_collective_runs_its_callback() -> None:

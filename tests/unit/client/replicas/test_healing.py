@@ -25,10 +25,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from seamark._replicas import healing
+from seamark._replicas.healing import HealingError, StateServer, fetch_state
 from seamark._state import encoding
 from seamark._state.encoding import pack
-from seamark.replicas import healing
-from seamark.replicas.healing import HealingError, StateServer, fetch_state
 from support.standalone import wait_for
 
 PATIENCE = 60.0

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Acknowledged,
     BeatAnswer,
     CommitDecision,
@@ -26,7 +26,7 @@ from seamark.protocol.messages import (
     StateAddress,
     StateAddressRequest,
 )
-from seamark.replicas.manager_rules import (
+from seamark._replicas.manager_rules import (
     LIGHTHOUSE_PATIENCE,
     RECONNECT_AFTER,
     RESEND_INTERVAL,
@@ -39,7 +39,6 @@ from seamark.replicas.manager_rules import (
     ToRank,
 )
 
-T = TypeVar("T", bound=Message)
 ME = ManagerSettings("job", "a", "i", 2, "tcp://a:1", "a:2", "tcp://head:1")
 
 
@@ -82,14 +81,14 @@ class Bench:
         if not self.told(Refused):
             self.tick(until)
 
-    def asked(self, kind: type[T]) -> list[T]:
+    def asked[T: Message](self, kind: type[T]) -> list[T]:
         return [
             effect.message
             for effect in self.said
             if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
         ]
 
-    def told(self, kind: type[T]) -> list[T]:
+    def told[T: Message](self, kind: type[T]) -> list[T]:
         return [
             effect.message for effect in self.said if isinstance(effect, ToRank) and isinstance(effect.message, kind)
         ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.protocol.messages import Replica
-from seamark.replicas.plan import HealingPlan, compute_plan, next_commit, participation
+from seamark._protocol.messages import Replica
+from seamark._replicas.plan import HealingPlan, compute_plan, next_commit, participation
 
 
 def replica(name: str, step: int, committed_in: int) -> Replica:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import zmq
 
-from seamark.protocol.messages import StateAddressRequest
-from seamark.replicas import rank
-from seamark.replicas.rank import QuorumTimeout, RankSession
+from seamark._protocol.messages import StateAddressRequest
+from seamark._replicas import rank
+from seamark._replicas.rank import QuorumTimeout, RankSession
 
 
 def test_an_unanswered_rank_keeps_looking_for_its_manager_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

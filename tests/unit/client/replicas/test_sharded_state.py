@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._replicas.sharded_state import with_meshes, without_meshes
 from seamark._state.encoding import pack, unpack
-from seamark.replicas.sharded_state import with_meshes, without_meshes
 
 
 def sent(state: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 
-from seamark.sharded.batching import Batching, PartIndex
+from seamark._shards.batching import Batching, PartIndex
 
 
 def spans(batching: Batching, largest: int, *skip: int) -> list[tuple[int, int, int, bool]]:

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 import seamark
-from seamark import sharding
-from seamark.protocol.messages import CheckpointShard, CompleteShard, Message
-from seamark.sharded.leases import MAX_LEASES, most_at_once
-from seamark.sharded.result_files import Record, ResultsError, records
-from seamark.sharding import ShardError
+from seamark._protocol.messages import CheckpointShard, CompleteShard, Message
+from seamark._shards import failure_reports
+from seamark._shards.leases import MAX_LEASES, most_at_once
+from seamark._shards.requests import ShardError
+from seamark._shards.result_files import Record, ResultsError, records
 from support.shard_socket import INCARNATION, ShardServer
 
 
@@ -57,7 +57,7 @@ def test_results_of_an_earlier_run_are_not_returned_once_a_new_run_has_begun(
 def test_a_resumed_run_needs_the_result_directory_of_the_earlier_run(
     shard_server: ShardServer, tmp_path: Path, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("seamark.sharded.leases.SETTLE_INTERVAL", 0.0)
+    monkeypatch.setattr("seamark._shards.leases.SETTLE_INTERVAL", 0.0)
     for batch in seamark.batches("set", size=4, batch_size=2, out=tmp_path / "out"):
         batch.save([1, 2])
         break
@@ -87,7 +87,7 @@ def test_a_coordinator_of_the_first_release_gets_one_completion_per_message(
 def test_batches_that_a_lost_process_has_saved_are_not_repeated(
     shard_server: ShardServer, tmp_path: Path, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("seamark.sharded.leases.SETTLE_INTERVAL", 0.0)
+    monkeypatch.setattr("seamark._shards.leases.SETTLE_INTERVAL", 0.0)
     given = {"size": 10, "batch_size": 2, "shard_size": 10, "out": tmp_path / "out"}
     for batch in seamark.batches("set", **given):
         batch.save(["before"] * 2)
@@ -121,7 +121,7 @@ def test_an_exception_is_reported_with_its_batch_and_a_break_releases_the_shard(
     with pytest.raises(MemoryError) as caught:
         for batch in seamark.batches("set", **given):
             raise MemoryError(str(batch.index))
-    sharding.report_exception(caught.value)
+    failure_reports.report_exception(caught.value)
     (report,) = shard_server.wait_reports(1)
     assert (report.kind, report.batch, report.lease_id) == ("oom", 0, batch.shard.lease_id)
     for batch in seamark.batches("set", **given):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.sharded.inputs import _digest_of_files, digest_of
+from seamark._shards.inputs import _digest_of_files, digest_of
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import seamark
-from seamark.protocol.messages import Dataset
-from seamark.sharded.result_files import (
+from seamark._protocol.messages import Dataset
+from seamark._shards.result_files import (
     SUFFIX,
     Reader,
     Record,
@@ -21,7 +21,7 @@ from seamark.sharded.result_files import (
     records,
     write,
 )
-from seamark.sharded.results import merged
+from seamark._shards.results import merged
 
 SPEC = Dataset("set", 20, 10)
 NOWHERE = Path("nowhere")

@@ -14,12 +14,13 @@ import pytest
 from torch.utils.data import DataLoader
 
 import seamark
-from seamark import sharding
 from seamark._base.environment import WorkerEnvironment
+from seamark._protocol.messages import CompleteShard, Dataset, LeaseShard, ReportFailure, ShardLease
+from seamark._shards import failure_reports, opening, requests
+from seamark._shards.leases import Shards
+from seamark._shards.requests import Line, ShardError
+from seamark._shards.shard import Shard
 from seamark._worker.connection.notices import tell_user
-from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ReportFailure, ShardLease
-from seamark.sharded import requests
-from seamark.sharding import Line, Shard, ShardError, Shards
 from seamarkd.coordinator.shards.classification import Evidence
 from support.shard_socket import INCARNATION, ShardServer
 
@@ -241,7 +242,7 @@ def test_an_exception_is_reported_with_the_shard_and_the_batch_in_hand(shard_ser
         if batch.index == 1:
             break
     next(idle).complete()
-    sharding.report_exception(MemoryError("8 GB"))
+    failure_reports.report_exception(MemoryError("8 GB"))
     (last,) = shard_server.wait_reports(1)
     assert (last.kind, last.batch, last.lease_id) == ("oom", 1, leased.lease_id)
     assert last.text.endswith("MemoryError: 8 GB\n")
@@ -264,7 +265,7 @@ def test_a_slow_coordinator_has_the_report_before_it_can_hear_of_the_fault(
     monkeypatch.setattr(requests, "REPORT_TIMEOUT", 30.0)
     with pytest.raises(MemoryError), batch:
         raise MemoryError
-    sharding.report_exception(MemoryError())
+    failure_reports.report_exception(MemoryError())
     shard_server.shards.failed(0.0, INCARNATION, Evidence())
     decisions = [(decision.lease_id, decision.batch, decision.kind) for decision in shard_server.shards.decisions]
     assert decisions == [(batch.lease.lease_id, 0, "oom")]
@@ -279,7 +280,7 @@ def test_a_report_does_not_wait_long_for_a_coordinator_that_is_away(
         line.tell_failure("oom", 0, "", 1)
 
 
-def split(shard_server: ShardServer) -> seamark.sharding.Shard:
+def split(shard_server: ShardServer) -> Shard:
     """A shard of eight samples, of which a batch of eight was too many."""
     shards = seamark.shards("set", size=8, shard_size=8)
     next(shards).fail(MemoryError(), 0)
@@ -445,12 +446,12 @@ def test_an_exception_inside_a_batch_is_reported_with_that_batch(shard_server: S
     batch = whole(batches)
     with pytest.raises(MemoryError), batch:
         raise MemoryError
-    sharding.report_exception(MemoryError())
+    failure_reports.report_exception(MemoryError())
     # The reader's consumer is in this process, too, and says nothing.
     assert [(report.batch, report.lease_id) for report in shard_server.wait_reports(1)] == [(1, batch.lease.lease_id)]
     with batch:
         assert batch.done()
-    sharding.report_exception(MemoryError())
+    failure_reports.report_exception(MemoryError())
     assert [report.lease_id for report in shard_server.wait_reports(2)] == [batch.lease.lease_id, 0], (
         "no batch is in hand"
     )
@@ -472,8 +473,8 @@ def test_a_drain_ends_a_process_with_a_dataloader_with_exit_code_143(shard_serve
 def test_an_invalid_data_set_name_is_refused_locally(name: str) -> None:
     """Bytes count: a consumer's name on the wire has it in it."""
     with pytest.raises(ValueError, match="the name of a data set"):
-        sharding.described(name, size=8, shard_size=2, shuffle_seed=None, epochs=1)
-    assert sharding.described("é" * 50, size=8, shard_size=2, shuffle_seed=None, epochs=1).total == 4
+        opening.described(name, size=8, shard_size=2, shuffle_seed=None, epochs=1)
+    assert opening.described("é" * 50, size=8, shard_size=2, shuffle_seed=None, epochs=1).total == 4
 
 
 def test_a_batch_read_before_a_failed_load_does_not_count_and_the_warning_says_why(

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.sharded.shuffle import shuffled
+from seamark._shards.shuffle import shuffled
 
 SEEDS = st.integers(0, 2**63 - 1)
 EPOCHS = st.integers(0, 999_999)

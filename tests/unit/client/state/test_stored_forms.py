@@ -18,7 +18,7 @@ WRITER = """
 import torch
 from seamark.integrations.frozen import FrozenWeights
 from seamark.live.own_state import from_bytes, to_bytes
-from seamark.replicas.state_format import pack
+from seamark._replicas.state_format import pack
 from seamark.training.batch_digest import digest_of_batch
 
 tensors, copy = torch.load("new.pt")

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 import seamark
+from seamark._checkpoint_files import files, streams
 from seamark._storage.disk.directory import Directory, steps_to_keep
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
 from seamark._storage.host_plan import Failures
@@ -25,7 +26,6 @@ from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots
 from seamark._worker.host.host_memory import HostMemory
-from seamark.checkpointing import files, streams
 from support.one_rank import Call
 
 STATE = {"weights": torch.arange(10_000.0)}

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._checkpoint_files.streams import Streaming
 from seamark._state.layout import SMALL, layout_of
 from seamark._storage.catalog import steps_in
 from seamark._storage.disk import shares, snapshot_files
 from seamark._storage.inbox import HostInbox
 from seamark._storage.memory import packing
 from seamark._storage.memory.description import fingerprints_of
-from seamark.checkpointing.streams import Streaming
 from support.standalone import SEAMARK
 from support.state_directories import new_job, state_at, steps
 

@@ -6,13 +6,13 @@ from contextlib import nullcontext
 import pytest
 import torch
 
+from seamark._checkpoint_files.marks import CheckpointError
 from seamark._objects.credentials import without_secrets
 from seamark._objects.locations import problem_with
 from seamark._objects.mount import driver_of
 from seamark._objects.outages import diagnose
 from seamark._objects.saves import Upload, superseded
 from seamark._storage.export import SavedModel
-from seamark.checkpointing.marks import CheckpointError
 
 
 def upload(step, part, attempt="a"):

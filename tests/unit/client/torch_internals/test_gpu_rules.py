@@ -13,10 +13,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from seamark._shared_state import counters  # noqa: E402
 from seamark._torch import nccl  # noqa: E402
 from seamark._worker.hangs import native_block  # noqa: E402
 from seamark._worker.hangs.native_block import NativeBlock  # noqa: E402
-from seamark.store import counters  # noqa: E402
 
 
 def test_nccl_defaults_never_override_the_settings_of_the_user(tmp_path: Path) -> None:

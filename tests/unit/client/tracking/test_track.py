@@ -17,8 +17,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import seamark
+from seamark._checkpoint_files import saving
 from seamark._storage.memory.slots import slots_in
-from seamark.checkpointing import saving
 from support.one_rank import Diary, new_process
 from support.standalone import wait_for
 

@@ -7,8 +7,8 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import ResumeVerdict
-from seamark.verifying.comparison import (
+from seamark._protocol.messages import ResumeVerdict
+from seamark._verifying.comparison import (
     Pair,
     Tolerance,
     differences,
@@ -19,7 +19,7 @@ from seamark.verifying.comparison import (
     tolerance_of,
     typical_step,
 )
-from seamark.verifying.records import Kind, Step, Stop, Trace, ValueDigest
+from seamark._verifying.records import Kind, Step, Stop, Trace, ValueDigest
 from seamarkd.cli.verify.report import Verdict, judge, kill_lines, with_checks
 
 STEPS = 20

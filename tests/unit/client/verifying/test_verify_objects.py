@@ -11,8 +11,8 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from seamark.verifying.objects import RARE_SCHEDULES, Objects
-from seamark.verifying.output_files import written_files
+from seamark._verifying.objects import RARE_SCHEDULES, Objects
+from seamark._verifying.output_files import written_files
 
 
 @pytest.fixture

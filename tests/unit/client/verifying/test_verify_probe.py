@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.verifying.records import Kill, ProbePlan, RunFiles, Step, Stop
+from seamark._verifying.records import Kill, ProbePlan, RunFiles, Step, Stop
 from support.standalone import wait_for
 
 BEGINS_AGAIN = """
@@ -33,7 +33,7 @@ def start_after_a_kill(home: Path, script: str) -> subprocess.Popen[bytes]:
     RunFiles(home).put("killed-5-0", True)
     (home / "script.py").write_text(script)
     environ = os.environ | {"RANK": "0", "WORLD_SIZE": "1", "TMPDIR": str(home), "TORCHINDUCTOR_CACHE_DIR": str(home)}
-    return subprocess.Popen([sys.executable, "-m", "seamark.verifying", home, home / "script.py"], env=environ)
+    return subprocess.Popen([sys.executable, "-m", "seamark._verifying", home, home / "script.py"], env=environ)
 
 
 @pytest.mark.parametrize(("error", "code"), [("SystemExit(0)", 0), ("SystemExit(3)", 3), ("KeyError", 1)])

@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 
 from seamark import checkpoints
+from seamark._protocol.messages import Dataset, ShardLease
+from seamark._shards.collecting import ResultBatch
+from seamark._shards.shard import Shard
 from seamark._worker.stops import fence
 from seamark._worker.stops.fence import Fence, InvalidStateError
 from seamark._worker.stops.interrupt import Interrupter
 from seamark.inprocess.exceptions import RestartInterrupt
-from seamark.protocol.messages import Dataset, ShardLease
-from seamark.sharded.collecting import ResultBatch
-from seamark.sharded.shard import Shard
 
 
 @pytest.fixture

@@ -15,14 +15,14 @@ import zmq
 
 from seamark import RestartAbort
 from seamark._base.environment import WorkerEnvironment
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import RANKS, AbortJob, Cause, Failure, FailureEvent
+from seamark._protocol.sockets import bind, make_socket
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.connection.session import EVERY_ITERATION, Session
 from seamark._worker.errors.error_report import OWN_DIRECTORY, TEXT_LIMIT, describe
 from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.exceptions import AgentConnectionError, RestartError, RestartInterrupt
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import RANKS, AbortJob, Cause, Failure, FailureEvent
-from seamark.protocol.sockets import bind, make_socket
 from support.descriptors import descriptors
 from support.standalone import wait_for
 

@@ -7,8 +7,8 @@ import queue
 
 import pytest
 
+from seamark._protocol.messages import Whereabouts
 from seamark._worker.hangs import stacks
-from seamark.protocol.messages import Whereabouts
 
 
 def test_a_full_stderr_pipe_does_not_block_the_stack_report(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from seamark._protocol.messages import Joined, Whereabouts
 from seamark._worker.hangs.callstack import StackFrame, collective, dumped_threads, in_users_code
-from seamark.protocol.messages import Joined, Whereabouts
 from seamarkd.coordinator.model.failures.hang_analysis import MissedCollective, blocking_ranks, explain_hang
 
 

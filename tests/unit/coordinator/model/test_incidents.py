@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     REPLACED,
     Cause,
     Failure,

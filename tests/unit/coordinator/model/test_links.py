@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from seamark.protocol.messages import Cause
+from seamark._protocol.messages import Cause
 from seamarkd.coordinator.model.nodes.links import (
     ALL_PAIRS,
     connected,

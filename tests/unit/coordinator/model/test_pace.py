@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from seamark.protocol.messages import Move, Slot, Slowness, StepTime
+from seamark._protocol.messages import Move, Slot, Slowness, StepTime
 from seamarkd.coordinator.model.training.pace import LASTING, NEW_PACE_AFTER, POINTS, RECENT, Curve, JobPace
 from seamarkd.views.pace import describe_slowness, has_changed
 from support.proofs import seeds

@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import pytest
 
-from seamark.protocol.messages import Policy
+from seamark._protocol.messages import Policy
 from seamarkd.coordinator.model.failures.policy import JobHealth, PolicyEvent, Verdict, decide
 
 LEAST = 2

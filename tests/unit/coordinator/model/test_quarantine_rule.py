@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     Cause,
     HardwareReport,
     MemberFaulted,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import SaveReport
+from seamark._protocol.messages import SaveReport
 from seamarkd.common.last_lines import for_older_commands
 from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
 from seamarkd.coordinator.model.training.saves import (

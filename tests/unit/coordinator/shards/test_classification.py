@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark.failures.kinds import KINDS
+from seamark._failures.kinds import KINDS
 from seamarkd.common.failure_patterns import (
     DEFAULT_PATTERNS,
     LINE_EXAMINED,

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     CheckpointShard,
     CompletedShard,
     CompleteShard,
@@ -23,8 +23,8 @@ from seamark.protocol.messages import (
     ShardLease,
     ShardRequest,
 )
-from seamark.runtime_config import RuntimeConfig
-from seamark.sharded.shuffle import shuffled
+from seamark._runtime_config import RuntimeConfig
+from seamark._shards.shuffle import shuffled
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Ledger, ShardRow, ShardState

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, LeftOut, OpenShards, Resume, ShardAnswer
-from seamark.runtime_config import RuntimeConfig
+from seamark._protocol.messages import CompleteShard, Dataset, LeaseShard, LeftOut, OpenShards, Resume, ShardAnswer
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedDataset, SavedShards

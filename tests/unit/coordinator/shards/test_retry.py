@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from seamark.failures.kinds import KINDS, Kind
-from seamark.runtime_config import RuntimeConfig
+from seamark._failures.kinds import KINDS, Kind
+from seamark._runtime_config import RuntimeConfig
 from seamarkd.coordinator.shards.classification import Suspicion, Verdict
 from seamarkd.coordinator.shards.retry import (
     MAX_FAILED_BATCHES,

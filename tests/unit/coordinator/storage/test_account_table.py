@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import FaultCost, JobTime, ReportRequest
+from seamark._protocol.messages import FaultCost, JobTime, ReportRequest
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.training.accounting import midnight
 from seamarkd.coordinator.model.training.accounts import OPEN

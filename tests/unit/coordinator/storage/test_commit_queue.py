@@ -12,14 +12,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import (
+from seamark._protocol.codec import decode, encode
+from seamark._protocol.messages import (
     Acknowledged,
     Beat,
     BeatAnswer,
@@ -72,7 +72,6 @@ from support.job_specs import job_spec
 from support.postgres_server import PostgresServer, postgres_server
 from support.standalone import until
 
-T = TypeVar("T", bound=Message)
 REPEATS = 3 * SHORTEN_FROM
 
 
@@ -137,12 +136,12 @@ class Bench:
         socket.connect(address)
         return socket
 
-    async def ask(self, socket: zmq.Socket[Any], message: Message, kind: type[T], /, **fields: object) -> T:
+    async def ask[T: Message](self, socket: zmq.Socket[Any], message: Message, kind: type[T], /, **fields: object) -> T:
         """The next answer of this kind in which the fields are so."""
         socket.send_multipart(encode(message))
         return await self.hear(socket, kind, **fields)
 
-    async def hear(self, socket: zmq.Socket[Any], kind: type[T], /, **fields: object) -> T:
+    async def hear[T: Message](self, socket: zmq.Socket[Any], kind: type[T], /, **fields: object) -> T:
         until = time.monotonic() + 30.0
         while time.monotonic() < until:
             if not socket.poll(0):

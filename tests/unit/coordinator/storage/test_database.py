@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import Dataset
+from seamark._protocol.messages import Dataset
 from seamarkd.coordinator.commit_queue import merge_changes
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.shards.ledger import ShardState

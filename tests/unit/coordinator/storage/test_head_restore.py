@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset
+from seamark._protocol.messages import Dataset
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import StoreAddress
+from seamark._protocol.messages import StoreAddress
 from seamarkd.coordinator.model.effects import CopyResult, Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.job_copier import JobCopier

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Dataset, ShardDecision, StoreAddress
+from seamark._protocol.messages import Dataset, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState

@@ -19,7 +19,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from seamark.protocol.messages import HeadStatus
+from seamark._protocol.messages import HeadStatus
 from seamarkd.config.settings import SettingsError
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.shell import CoordinatorShell

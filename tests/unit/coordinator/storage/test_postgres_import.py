@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import ShardAnswer
+from seamark._protocol.messages import ShardAnswer
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.shards.ledger import ShardState

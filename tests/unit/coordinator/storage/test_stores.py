@@ -7,7 +7,7 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from seamark.protocol.messages import REPLACED, Dataset, ShardAnswer
+from seamark._protocol.messages import REPLACED, Dataset, ShardAnswer
 from seamarkd.coordinator.commit_queue import merge_changes
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.failures.incidents import KEPT

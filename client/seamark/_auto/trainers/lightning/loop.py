@@ -25,7 +25,7 @@ from torchmetrics import Metric
 from seamark._auto.adapters import attaching
 from seamark._auto.adapters.attributes import Holder
 from seamark._base.patching import patch, replaced, wrapped
-from seamark.monitor import slurm
+from seamark._monitor import slurm
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 VALUES = (

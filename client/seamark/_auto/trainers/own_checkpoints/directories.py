@@ -12,10 +12,10 @@ from pathlib import Path
 from seamark._auto.trainers.own_checkpoints.first_checkpoint import has_restarted
 from seamark._base.environment import JOB
 from seamark._base.shown_paths import shown_path
+from seamark._checkpoint_files.files import make_directory
+from seamark._checkpoint_files.job_lock import lock_directory, new_job_label, unlock_all
+from seamark._checkpoint_files.places import place_for_saving
 from seamark._worker.connection.notices import report_found, tell_user
-from seamark.checkpointing.files import make_directory
-from seamark.checkpointing.job_lock import lock_directory, new_job_label, unlock_all
-from seamark.checkpointing.places import place_for_saving
 from seamark.inprocess.call_wrapper import CallWrapper
 
 LIST = "trainings.txt"

@@ -30,8 +30,8 @@ WORKER = "SEAMARK_WORKER"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
-OWN_LOOPS = "seamark.integrations.own_loops.hooks"
-"""The hook module for custom loops, loaded if the job uses ``--auto-resume`` and its Seamark is new enough."""
+AUTO_RESUME_HOOKS = "seamark._auto.install.fork_server"
+"""The module that is loaded if the job uses ``--auto-resume``."""
 
 KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
@@ -109,7 +109,8 @@ class Worker:
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
-        hooks, pid = sys.modules.get(OWN_LOOPS), os.getpid()
+        hooks = sys.modules.get(AUTO_RESUME_HOOKS)
+        pid = os.getpid()
         try:
             with hooks.running_script(self.argv) if hooks else contextlib.nullcontext():
                 if self.module:
@@ -144,7 +145,7 @@ class Worker:
         source_files.SOURCE_FILES.begin(os.path.dirname(os.path.realpath(path)))
         source_files.SOURCE_FILES.add(os.path.basename(path), source)
         prepare_main(main)
-        hooks = sys.modules.get(OWN_LOOPS)
+        hooks = sys.modules.get(AUTO_RESUME_HOOKS)
         exec(main_script.load(path, source, hooks.with_hooks if hooks else None), vars(main))
 
 
@@ -187,7 +188,7 @@ def prepare_auto_resume() -> None:
     """Installs the hooks that snapshot the script's trainer or custom loops, if the job uses ``--auto-resume``."""
     if AUTO_RESUME in os.environ:
         try:
-            importlib.import_module("seamark.integrations.auto_resume").install()
+            importlib.import_module(AUTO_RESUME_HOOKS).install()
         except ModuleNotFoundError as error:
             print(f"seamark: the script runs without --auto-resume: {error}", file=sys.stderr, flush=True)
 

@@ -16,12 +16,11 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, ClassVar
 
-# These modules keep their names, because keepers and commands of earlier releases know them.
 SEAMARK = (
     "seamark.inprocess.wrapper",
-    "seamark.inprocess.plain_loops",
+    "seamark._worker.calls.unwrapped_loops",
     "seamark.live.live",
-    "seamark.tracking.tracked",
+    "seamark._tracking.tracked",
 )
 # torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
 PRELOAD = ("numpy", "torch", "torch.distributed", "torch.nn.parallel", "torch._dynamo", *SEAMARK)

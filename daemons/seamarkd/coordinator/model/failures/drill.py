@@ -10,8 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.environment import DRILL, DrillStage
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause, Failure, JobSpec
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause, Failure, JobSpec
 from seamarkd.common.detectors import A_DRILL
 
 NO_DRILL = "there is no drill, because "

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from seamark._base.shortening import without_full_stop
+from seamark._protocol.messages import NOT_THE_HOST, Failure, Incident
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
 from seamark._worker.hangs.timeouts import MORE_TIME
-from seamark.protocol.messages import NOT_THE_HOST, Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job, is_own
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Whereabouts
+from seamark._protocol.messages import Whereabouts
 
 MOST_LINES = 20
 MOST_CALLERS = 5

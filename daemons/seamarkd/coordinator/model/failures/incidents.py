@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     ENDED_THE_JOB,
     UNDECIDED,
     Failure,

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.failures.incidents import RECENT

@@ -1,6 +1,6 @@
 """Decides whether a job waits for an outage of the network or of storage, when it tries again, and when it gives up.
 
-Ranks recognize the errors (``seamark.failures.outages``), and report them before they exit. The verdict comes when all
+Ranks recognize the errors (``seamark._failures.outages``), and report them before they exit. The verdict comes when all
 workers have stopped, because the first exit may be that of a rank which has only lost its peer. The tries count toward
 none of the limits in ``restart_limits.py``.
 """
@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from seamark._base.job_settings import OUTAGE_TIMEOUT
-from seamark.failures.backoff import SHORT_LIFE
-from seamark.protocol.messages import WorkerExited
+from seamark._failures.backoff import SHORT_LIFE
+from seamark._protocol.messages import WorkerExited
 from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.worker_exits import exception_in
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     ALL_RESTARTED,
     CONTINUED_WITHOUT,
     ENDED_THE_JOB,

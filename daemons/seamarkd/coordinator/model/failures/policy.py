@@ -35,7 +35,7 @@ from typing import Literal, assert_never
 
 from msgspec import Struct
 
-from seamark.protocol.messages import Policy
+from seamark._protocol.messages import Policy
 
 PolicyEvent = Literal["worker-failed", "worker-discarded", "worker-finished", "node-lost", "node-new"]
 Verdict = Literal["go-on", "fill", "grow", "restart", "succeed", "fail"]

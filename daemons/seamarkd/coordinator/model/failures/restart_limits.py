@@ -28,8 +28,8 @@ import re
 from collections.abc import Hashable, Iterable
 from typing import Literal, NamedTuple
 
-from seamark.failures.backoff import SHORT_LIFE
-from seamark.protocol.messages import Reached
+from seamark._failures.backoff import SHORT_LIFE
+from seamark._protocol.messages import Reached
 
 OWN_FAULTS = 3
 OUTAGES = 100

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.shell import shell_command
 from seamark._base.shortening import RUN_WITH
-from seamark.protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
+from seamark._protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
 from seamarkd.common.last_lines import LESS_MEMORY
 from seamarkd.coordinator.model.failures.script_errors import comes_again
 from seamarkd.coordinator.model.training.saves import GOES_ON

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from seamark.protocol import cause_codes
-from seamark.protocol.messages import Cause
+from seamark._protocol import cause_codes
+from seamark._protocol.messages import Cause
 from seamarkd.common.detectors import code_of, is_bad_step
 from seamarkd.common.hardware_signs import sign_in_cause
 

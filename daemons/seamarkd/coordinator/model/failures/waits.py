@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from seamark._base.job_settings import DEADLOCK_TIMEOUT, HOST_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._base.shortening import listed
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     COMPUTES,
     ELSEWHERE,
     IN_COLLECTIVE,

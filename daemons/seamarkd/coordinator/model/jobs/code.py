@@ -8,7 +8,7 @@ from msgspec import Struct, field
 
 from seamark._base.shortening import listed
 from seamark._base.source_files import MOST_FILES
-from seamark.protocol.messages import JobCode
+from seamark._protocol.messages import JobCode
 
 NEW_SEAMARK = "all ranks restart with new processes on the Seamark that is installed now"
 MIXED = (

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     DatasetStatus,
     JobSpec,
     MemberStatus,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import OF_ONE_RANK, OTHER_NOTE, Note
+from seamark._protocol.messages import OF_ONE_RANK, OTHER_NOTE, Note
 from seamarkd.common.rank_notes import joined, names_rank
 
 MOST_NOTES = 50

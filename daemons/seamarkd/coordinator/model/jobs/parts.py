@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import DatasetStatus, Failure, Note, Slot, StepLoss, StoreAddress, StoreLost
+from seamark._protocol.messages import DatasetStatus, Failure, Note, Slot, StepLoss, StoreAddress, StoreLost
 from seamarkd.common.effects import Send
 from seamarkd.common.last_lines import SUBMITTED
 from seamarkd.coordinator.model.failures.drill import Drill

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark.protocol.messages import DatasetStatus, Failure, Incident, JobSpec, Note, Slot, StepLoss, StoreAddress
+from seamark._protocol.messages import DatasetStatus, Failure, Incident, JobSpec, Note, Slot, StepLoss, StoreAddress
 from seamarkd.common import older_releases
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, FAILED_STATES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from seamark.protocol.messages import Slot
+from seamark._protocol.messages import Slot
 
 WHOLE_ROSTERS = 4
 """Number of a job's nodes that get the slots of all nodes, for a coordinator that is restored from a copy."""

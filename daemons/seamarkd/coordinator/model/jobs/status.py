@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark._base.environment import COMMAND
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     IS_QUEUED,
     IS_SAVING,

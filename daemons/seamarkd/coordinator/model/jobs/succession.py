@@ -9,7 +9,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import ALL_RESTARTED, OVERTAKEN, RANKS, UNDECIDED, Cause, Failure, Incident, RunHistory
+from seamark._protocol.messages import ALL_RESTARTED, OVERTAKEN, RANKS, UNDECIDED, Cause, Failure, Incident, RunHistory
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN
 from seamarkd.common.older_releases import with_outcomes
 from seamarkd.coordinator.model.failures.incidents import KEPT, IncidentLog

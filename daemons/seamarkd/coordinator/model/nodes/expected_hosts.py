@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from seamark._base.job_settings import MASTER_SIGTERM
 from seamark._base.shortening import listed
-from seamark.protocol.messages import JobSpec
+from seamark._protocol.messages import JobSpec
 from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.config.rendezvous import Rendezvous, node_name
 

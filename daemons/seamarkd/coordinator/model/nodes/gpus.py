@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import GpuUse, JobSpec, NodeGpus, Slot
+from seamark._protocol.messages import GpuUse, JobSpec, NodeGpus, Slot
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.slots import NVIDIA_VARIABLES, is_gpu_name, named_gpus
 from seamarkd.coordinator.model.cluster import Cluster

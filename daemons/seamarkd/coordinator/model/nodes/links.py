@@ -8,12 +8,11 @@ from __future__ import annotations
 import signal
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import TypeAlias
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Cause
+from seamark._protocol.messages import Cause
 
-Link: TypeAlias = tuple[str, str]
+type Link = tuple[str, str]
 """Two nodes, in alphabetical order."""
 ALL_PAIRS = 32
 """Maximum number of nodes for which every agent probes every other node."""

@@ -12,7 +12,7 @@ from typing import Literal
 from msgspec import Struct
 
 from seamark._base.shortening import listed
-from seamark.protocol.interfaces import host_of
+from seamark._protocol.interfaces import host_of
 from seamarkd.coordinator.model.cluster import Node
 
 HELD = 2.0

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from seamark.protocol.messages import Failure, Incident, NodeEvent
+from seamark._protocol.messages import Failure, Incident, NodeEvent
 from seamarkd.common.detectors import follows_from_peer, is_bad_step
 from seamarkd.coordinator.model.failures.script_errors import is_script_error
 from seamarkd.coordinator.model.nodes.quarantine import Sign, Trial

@@ -8,8 +8,8 @@ from types import MappingProxyType
 
 from seamark._base.environment import COMMAND
 from seamark._base.shortening import listed
-from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
-from seamark.protocol.messages import JobSpec, PrepareJob, Slot
+from seamark._protocol.codec import MAX_BODY, UnsendableError, encode
+from seamark._protocol.messages import JobSpec, PrepareJob, Slot
 from seamarkd.common.counts import counted
 from seamarkd.config.directories import MAX_JOB_NAME
 from seamarkd.coordinator.model.nodes.links import Link, connected, explained

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from seamark._base.job_settings import WARM_NODES
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed
-from seamark.protocol.messages import JobSpec
+from seamark._protocol.messages import JobSpec
 from seamarkd.common.counts import counted
 from seamarkd.coordinator.model.jobs.job import Job, dataset_status, slots_by_node
 from seamarkd.coordinator.model.nodes.links import Link, connected

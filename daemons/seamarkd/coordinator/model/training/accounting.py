@@ -11,13 +11,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import Cause, Failure, FaultCost, Incident
+from seamark._protocol.messages import Cause, Failure, FaultCost, Incident
 from seamarkd.common.detectors import QUARANTINE, bad_step_in, is_bad_step, is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import pause, repeated_steps, restored_step, state_sources
@@ -25,7 +25,7 @@ from seamarkd.common.worker_exits import signal_name
 from seamarkd.coordinator.model.failures.script_errors import is_script_error
 from seamarkd.coordinator.model.jobs.job import Job
 
-Doing: TypeAlias = Literal[
+Doing = Literal[
     "queued", "productive", "starting", "checkpointing", "repeating", "recovering", "waiting", "unclear", "blocked"
 ]
 """What ranks do: a class of ``JobTime``, or

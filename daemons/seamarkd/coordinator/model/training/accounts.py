@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     DIFFERS,
     FaultCost,
     Incident,

@@ -8,7 +8,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
-from seamark.protocol.messages import DIFFERS, NOT_CHECKED, OUTCOMES, CheckSummary, ResumeCheck, ResumeVerdict, StepLoss
+from seamark._protocol.messages import (
+    DIFFERS,
+    NOT_CHECKED,
+    OUTCOMES,
+    CheckSummary,
+    ResumeCheck,
+    ResumeVerdict,
+    StepLoss,
+)
 from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE
 
 CHECKS_KEPT = 20

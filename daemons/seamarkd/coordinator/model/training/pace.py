@@ -14,7 +14,7 @@ from statistics import median, quantiles
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import CurvePoint, Move, Slot, Slowness, StepTime
+from seamark._protocol.messages import CurvePoint, Move, Slot, Slowness, StepTime
 
 RECENT = 10
 """Number of latest measured steps that represent a rank's current speed."""

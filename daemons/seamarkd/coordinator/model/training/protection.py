@@ -6,7 +6,7 @@ the first report that contains it, so the hosts' clocks don't matter.
 
 from __future__ import annotations
 
-from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, PLACES, KeptStep, Protection, SnapshotReport
+from seamark._protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, PLACES, KeptStep, Protection, SnapshotReport
 from seamarkd.coordinator.model.training.pace import Curve
 from seamarkd.coordinator.model.training.saves import Disk
 

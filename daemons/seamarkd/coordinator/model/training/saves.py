@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened, without_full_stop
-from seamark.protocol.messages import (
+from seamark._protocol.messages import (
     NO_KEPT_STATE,
     NO_KNOWN_STEP,
     RESUME,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import errors
@@ -43,8 +43,6 @@ SELECT seamark_require(
 REPLACE_CONNECTION = "UPDATE seamark SET value = value + 1 WHERE name = 'connection' RETURNING value"
 LOST = ("08", "57P")
 """SQLSTATE prefixes that indicate a lost connection."""
-
-T = TypeVar("T")
 
 
 class Rows(list[tuple[Any, ...]]):
@@ -109,7 +107,7 @@ class PostgresConnection:
         first = Statement(f"SET LOCAL statement_timeout = {limit}")
         run_all(connection, [first, Statement(LEADS, (self._epoch,)), Statement(NEWEST, (self._number,)), *statements])
 
-    def _attempt(self, work: Callable[[Connection], T]) -> T:
+    def _attempt[T](self, work: Callable[[Connection], T]) -> T:
         """Calls ``work`` with the connection. If an old connection turns out to be broken, tries a new one."""
         while True:
             is_new = self._connection is None

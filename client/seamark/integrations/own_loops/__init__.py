@@ -1,1 +1,0 @@
-"""Holds ``hooks``, which fork servers import by its path."""
