@@ -8,7 +8,6 @@ import sys
 import sysconfig
 import weakref
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,11 +16,12 @@ from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
 from seamark._base.patching import after_call
+from seamark._base.user_code import SEAMARK
 from seamark._torch.modules import non_persistent_buffers, own_buffers
 from seamark._verifying.digests import digest_of, digests_of
 from seamark._verifying.records import Values
 
-LIBRARIES = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib")), str(Path(__file__).parents[1]), "<")
+LIBRARIES = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib")), SEAMARK + os.sep, "<")
 RARE_SCHEDULES = (
     lr_scheduler.StepLR, lr_scheduler.MultiStepLR, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau
 )  # fmt: skip

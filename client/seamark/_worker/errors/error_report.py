@@ -14,13 +14,13 @@ from contextlib import suppress
 from seamark._base.environment import ERROR_FILE
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
+from seamark._base.user_code import SEAMARK
 from seamark._failures.exceptions import causes
 from seamark._failures.repeats import after
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause
 
 TEXT_LIMIT = 8_000
-OWN_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 _PEER_WENT_AWAY = re.compile(
     r"gloo/transport|Connection closed by peer|Connection reset by peer|Broken pipe|"
     r"connection was closed|Socket is not connected|NCCL communicator was aborted|remote process exited"
@@ -34,7 +34,7 @@ def describe(error: BaseException, steps: int | None = None) -> Cause:
     repeated failure.
     """
     told = traceback.TracebackException.from_exception(error, compact=True)
-    while len(told.stack) > 1 and told.stack[0].filename.startswith(OWN_DIRECTORY):
+    while len(told.stack) > 1 and told.stack[0].filename.startswith(SEAMARK + os.sep):
         # The wrapper's own frames say nothing about the script.
         del told.stack[0]
     text = "".join(told.format())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import tempfile
 import threading
 import time
@@ -20,8 +21,9 @@ from seamark._protocol.messages import RANKS, AbortJob, Cause, Failure, FailureE
 from seamark._protocol.sockets import bind, make_socket
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.connection.session import EVERY_ITERATION, Session
-from seamark._worker.errors.error_report import OWN_DIRECTORY, TEXT_LIMIT, describe
+from seamark._worker.errors.error_report import TEXT_LIMIT, describe
 from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
+from seamark.inprocess import Compose
 from seamark.inprocess.exceptions import AgentConnectionError, RestartError, RestartInterrupt
 from support.descriptors import descriptors
 from support.standalone import wait_for
@@ -163,18 +165,17 @@ def test_a_message_after_close_is_not_written_to_a_reused_file_descriptor(agent:
 
 
 def test_a_traceback_begins_with_the_script() -> None:
-    names = {}
-    exec(compile("def call(function):\n    function()", f"{OWN_DIRECTORY}/wrapper.py", "exec"), names)
+    def fail(_: object) -> None:
+        raise IndexError
 
-    def train() -> None:
-        names["call"](lambda: [][0])
+    def train(state: object) -> None:
+        Compose(fail)(state)
 
     with pytest.raises(IndexError) as found:
-        names["call"](train)
+        Compose(train)(None)
     found.value.__traceback__ = found.value.__traceback__.tb_next  # this test's own frame
-    lines = describe(found.value).text.splitlines()
-    assert "in train" in lines[2]
-    assert sum("wrapper.py" in line for line in lines) == 1, "further down it may be the script's own use"
+    functions = re.findall(r"line \d+, in (\w+)", describe(found.value).text)
+    assert functions == ["train", "__call__", "fail"], "only the frames of Seamark above the script are left out"
 
 
 def test_without_a_wrapper_the_agent_gets_the_reason_of_an_abort(agent: zmq.Socket[bytes], monkeypatch, caplog) -> None:
