@@ -14,9 +14,9 @@ Usage: scripts/test.sh [--quick] [--repeat N] [ARGUMENTS OF PYTEST]
   scripts/test.sh --tier 2                   the tests that CI adds; some need PostgreSQL
   scripts/test.sh tests/integration/keeper   all tests of an area, whatever their tier: after a change to that area
   scripts/test.sh tests/gpu                  the tests on GPUs, real or simulated; give no other area beside it
-  scripts/test.sh --long tests/chaos         an area's stress tests at their long sizes
+  scripts/test.sh --long tests/chaos         an area's stress tests at their long sizes, and new examples of properties
   scripts/test.sh --repeat 10 tests/e2e      ten times, with the number of failures
-  SEAMARK_SEED=17 scripts/test.sh tests/simulation   repeats a random run
+  SEAMARK_SEED=17 scripts/test.sh tests/simulation   chooses the seed of the random tests
 
 Four files run at a time; -n 0 or -s runs one. scripts/test-release.sh runs all of tier 3.
 USAGE
@@ -31,7 +31,6 @@ while (($#)); do
     case $1 in
         -h | --help) usage && exit ;;
         --quick) arguments+=(--ignore tests/e2e) ;;
-        --all) ;; # It changes nothing, but scripts may still give it.
         --repeat)
             if [[ ! ${2:-} =~ ^[1-9][0-9]*$ ]]; then
                 echo "test.sh: --repeat needs a number, such as --repeat 10" >&2

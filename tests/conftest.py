@@ -10,13 +10,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from hypothesis import settings
+from hypothesis import is_hypothesis_test
 
 from support import proofs
-
-# How long an example takes says something about the machine, not about the code.
-settings.register_profile("seamark", deadline=None)
-settings.load_profile("seamark")
 
 # A shell starts commands in the background with SIGINT ignored, and so would be the programs that the tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -40,6 +36,7 @@ pytest_plugins = (
     "support.file_times",
     "support.parallel_files",
     "support.resumed_runs",
+    "support.seeding",
     "support.tiers",
 )
 
@@ -54,7 +51,8 @@ gc.disable()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run only the proofs, at their long sizes")
+    text = "run only the proofs, at their long sizes, and the property tests, with new examples"
+    parser.addoption("--long", action="store_true", help=text)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -104,10 +102,10 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """``--long`` selects the proofs."""
+    """``--long`` selects the proofs and the property tests."""
     if not proofs.is_long:
         return
-    long = {item for item in items if item.get_closest_marker("proof")}
+    long = {item for item in items if item.get_closest_marker("proof") or is_hypothesis_test(item.obj)}
     config.hook.pytest_deselected(items=[item for item in items if item not in long])
     items[:] = [item for item in items if item in long]
     for item in items:

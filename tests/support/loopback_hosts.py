@@ -34,8 +34,9 @@ class TwoHosts(NamedTuple):
 @contextlib.contextmanager
 def two_hosts(home: Path) -> Iterator[TwoHosts]:
     """The hosts have their homes in ``home/hosts``. A block that succeeds must have stopped their daemons."""
-    # The daemons' ports are the usual ones, so the addresses have to be nobody else's.
-    head, other = (f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{last}" for last in (1, 2))
+    # The daemons' ports are the usual ones, so the addresses must differ from those of any other run.
+    unseeded = random.SystemRandom()
+    head, other = (f"127.{unseeded.randrange(1, 255)}.{unseeded.randrange(256)}.{last}" for last in (1, 2))
     (home / "hosts").mkdir()
     (home / "ssh").write_text(SSH)
     (home / "ssh").chmod(0o755)
