@@ -18,6 +18,7 @@ COMMITS = {
     "0.4.0": "e88c4c1dccfa8d449b7d607223c26779505540d8",
     "0.5.0": "43ee5750aeb42699f2e3ed9ab30aa6143c2953a0",
     "0.6.0": "643097e0ae8a9ff5c57dc622be830bf967f36e3e",
+    "0.7.0": "9c9050855ed44e65ca3d17a31142402a3e63fca7",
 }
 RELEASED = ROOT / "tests" / "released"
 """Has a folder for each release whose stored files the tests open."""
