@@ -28,11 +28,12 @@ class Cause(Part, frozen=True):
     was lost), node (its host was lost), stuck (it could not leave the function), heartbeat (no heartbeat for the
     timeout), gone (the host lives, the process does not), left (it has said so), discarded (the job's own rank
     assignment has left it out), hang (no sign of life for its timeout), joined (no failure: a missing rank has come,
-    and all begin again together), injected (a drill).
+    and all begin again together), injected (a drill), restart (no failure: the coordinator has restarted all workers
+    for a reason of its own).
 
     ``communication`` marks an exception that only says that a peer went away, and so seldom is the cause. ``code``
     is one of ``cause_codes.py``. ``is_own`` marks an exception of the wrapped function that is expected to come again,
-    unless the function makes progress; the last line of its text says after how many steps it was raised.
+    unless the function makes progress.
     """
 
     kind: Literal[
@@ -49,6 +50,7 @@ class Cause(Part, frozen=True):
         "hang",
         "joined",
         "injected",
+        "restart",
     ]
     status: int = 0
     text: Text = ""
