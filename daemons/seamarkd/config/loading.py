@@ -6,12 +6,12 @@ and variables, and ``seamark._protocol.own_cluster`` supplies the addresses that
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import msgspec.inspect
 
 from seamark._base.hostnames import without_brackets
 from seamark._base.setting_types import SWITCH_WORDS
@@ -28,7 +28,6 @@ from seamark._protocol.setting_sources import (
 from seamark._protocol.sockets import check_address
 from seamarkd.config.settings import (
     ADDRESSES,
-    CHOICES,
     DIRECTORIES,
     HEALTH_CHECKS,
     KEYS,
@@ -42,7 +41,7 @@ from seamarkd.config.validation import find_problems
 
 VARIABLES = {variable_of(key): key for key in KEYS}
 """The key of each setting, by the name of its environment variable."""
-SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
+DEFAULTS = {key: Settings().value(key) for key in KEYS}
 HOST_WATCH = ("agent.health_checks", "agent.health_interval", "agent.health_timeout", "agent.preemption_notice")
 
 
@@ -57,10 +56,7 @@ def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, ob
     """
     problems: list[str] = []
     found = _read(config_files(config, environ), environ, flags, problems)
-    values = {key: found[key][1] if key in found else _default(field) for key, field in KEYS.items()}
-    problems += [
-        f"{found[key][0] if key in found else 'default'}: {key}: {text}" for key, text in find_problems(values)
-    ]
+    values = _checked(found, problems)
     if not problems:
         try:
             location = with_defaults({key: str(values[key]) for key in LOCATION}, environ)
@@ -72,12 +68,11 @@ def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, ob
             values |= location
     if problems:
         raise SettingsError(problems)
-    return Settings(
-        **{
-            section: kind(**{field.name: values[f"{section}.{field.name}"] for field in msgspec.structs.fields(kind)})
-            for section, kind in SECTIONS.items()
-        }
-    )
+    sections: dict[str, dict[str, object]] = {section: {} for section in SECTIONS}
+    for key, value in values.items():
+        section, _, name = key.partition(".")
+        sections[section][name] = value
+    return msgspec.convert(sections, Settings)
 
 
 def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: Callable[[str], None]) -> AgentSettings:
@@ -89,21 +84,20 @@ def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: C
     of_files: list[str] = []
     found = _read(config_files(config, environ), environ, {}, of_files)
     problems = of_files.copy()
-    own: dict[str, Any] = {key: found[key][1] for key in HOST_WATCH if key in found}
-    values = {key: _default(field) for key, field in KEYS.items()} | own
-    problems += [f"{found[key][0]}: {key}: {text}" for key, text in find_problems(values) if key in own]
+    values = _checked({key: found[key] for key in HOST_WATCH if key in found}, problems)
     if mistakes := [problem for problem in problems if any(key in problem for key in HOST_WATCH)]:
         raise SettingsError(mistakes)
     for problem in of_files:
         warn(problem)
-    return AgentSettings(**{key.removeprefix("agent."): value for key, value in own.items()})
+    return msgspec.convert({key.removeprefix("agent."): values[key] for key in HOST_WATCH}, AgentSettings)
 
 
 def chosen_values(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> dict[str, object]:
     """Returns the settings given explicitly through flags, environment variables or a named file, by key."""
     named = named_file(config, environ)
     found = _read([named] if named else [], environ, flags, [])
-    return {key: found[key][1] for key in KEYS if key in found}
+    values = _checked(found, [])
+    return {key: values[key] for key in KEYS if key in found}
 
 
 def configured_keys(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> set[str]:
@@ -114,10 +108,6 @@ def configured_keys(config: Path | None, environ: Mapping[str, str], flags: Mapp
 def file_values(path: Path) -> dict[str, object]:
     """Returns the settings in a file, by key. Unknown keys and read errors are ignored."""
     return {key: value for key, (_, value) in _read([path], {}, {}, []).items()}
-
-
-def _default(field: msgspec.structs.FieldInfo) -> object:
-    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
 
 
 def _read(files: list[Path], environ: Mapping[str, str], flags: Mapping[str, object], problems: list[str]) -> Found:
@@ -133,38 +123,65 @@ def _read(files: list[Path], environ: Mapping[str, str], flags: Mapping[str, obj
             found[key] = (flag, value)
         else:
             problems.append(f"{flag}: {key}: no such setting; {suggest(key, KEYS)}")
-    return {key: (source, _convert(key, value)) for key, (source, value) in found.items()}
+    return {key: (source, _normalized(key, value)) for key, (source, value) in found.items()}
 
 
-def _convert(key: str, value: object) -> object:
-    """Converts a value to the type of setting ``key``. Values that can't be converted are left for validation."""
+def _checked(found: Found, problems: list[str]) -> dict[str, Any]:
+    """Returns all settings by key, converted to their types. Adds a sentence to ``problems`` for each invalid one."""
+    values = dict(DEFAULTS)
+    for key, (source, value) in found.items():
+        try:
+            values[key] = msgspec.convert(value, KEYS[key].type, strict=False)
+        except msgspec.ValidationError:
+            problems.append(f"{source}: {key}: must be {_allowed(key)}, not {value!r}")
+    for key, problem in find_problems(values):
+        source = found[key][0] if key in found else "default"
+        problems.append(f"{source}: {key}: {problem}")
+    return values
+
+
+def _allowed(key: str) -> str:
+    """Describes the values of a setting. msgspec's own message names only one limit, and none of the choices."""
+    match msgspec.inspect.type_info(KEYS[key].type):
+        case msgspec.inspect.IntType(ge=least, le=most):
+            return f"a whole number from {least} to {most}"
+        case msgspec.inspect.FloatType(ge=least, le=most):
+            return f"a number of seconds from {least} to {most}"
+        case msgspec.inspect.LiteralType(values=choices):
+            return f"one of {', '.join(map(str, choices))}"
+        case msgspec.inspect.BoolType():
+            return "true or false"
+        case msgspec.inspect.ListType():
+            return "a list of quoted strings"
+        case msgspec.inspect.StrType(max_length=int(longest)):
+            return f"text of at most {longest} characters"
+    return "text in quotes"
+
+
+def _normalized(key: str, value: object) -> object:
+    """Rewrites the spellings that people use, such as ``yes``, ``WARN`` or ``a, b``, as msgspec takes them."""
     kind = KEYS[key].type
-    if kind is float and type(value) is int:
-        return float(value)
-    if kind == list[str] and isinstance(value, list):
-        return _health_checks(value)
     if key in ADDRESSES:
         return address_setting(value)
+    if kind == list[str] and isinstance(value, str):
+        value = [part for part in value.split(",") if part.strip()]
+    if isinstance(value, list):
+        return [_list_item(item) for item in value]
     if (key in METRICS or key == "web.address") and type(value) is int:
-        value = str(value)  # a port alone
+        return str(value)  # a port alone
     if not isinstance(value, str) or key in DIRECTORIES:
         return value  # the name of a directory may end with a blank
     text = value.strip()
-    if kind == list[str]:
-        return _health_checks(part for part in text.split(",") if part.strip())
     if kind is bool:
         return SWITCH_WORDS.get(text.lower(), text)
-    if kind is float:
-        return float(text) if SECONDS.fullmatch(text) else text
-    if kind is int and text.isascii() and text.isdigit() and len(text) < 16:
-        return int(text)
-    if key in CHOICES:
-        choice = "warning" if text.lower() == "warn" else text.lower()
-        return choice if choice in CHOICES[key] else text
+    if key in ("log.level", "log.format"):
+        return "warning" if text.lower() == "warn" else text.lower()
     return without_brackets(text) if key == "agent.host" else text
 
 
-def _health_checks(names: Iterable[object]) -> list[object]:
-    """Strips whitespace from the names, and lowercases the names of built-in health checks."""
-    stripped = [name.strip() if isinstance(name, str) else name for name in names]
-    return [name.lower() if isinstance(name, str) and name.lower() in HEALTH_CHECKS else name for name in stripped]
+def _list_item(item: object) -> object:
+    """Strips whitespace from a name, and lowercases it if it is a built-in health check."""
+    if not isinstance(item, str):
+        return item
+    name = item.strip()
+    return name.lower() if name.lower() in HEALTH_CHECKS else name

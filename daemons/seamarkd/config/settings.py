@@ -1,4 +1,4 @@
-"""The settings of the daemons and their defaults. ``loading.py`` reads them, ``validation.py`` checks them."""
+"""The settings of the daemons, with their types, ranges and defaults. ``loading.py`` reads them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import os
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
+from msgspec import Meta
 
 from seamark._base.passwords import without_passwords
 from seamark._protocol.authority import KeyRole
@@ -17,13 +18,17 @@ from seamarkd.config.directories import durable, for_logs, for_sockets, run_dire
 from seamarkd.config.shared_suite import guest_name, owner_of
 from seamarkd.config.slots import automatic_slots, find_gpus
 
-LOG_LEVELS = ("debug", "info", "warning", "error")
-LOG_FORMATS = ("text", "json")
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["text", "json"]
+LOG_LEVELS: tuple[str, ...] = get_args(LogLevel)
+LOG_FORMATS: tuple[str, ...] = get_args(LogFormat)
 ROLES = ("lighthouse", "coordinator", "agent", "web")
 USUAL_ROLES = ("lighthouse", "coordinator", "agent")
 """The roles that ``seamark up`` starts by default."""
 HEALTH_CHECKS = ("disk", "shm", "gpu")
 """The names of the built-in health checks (``seamarkd.agent.health``)."""
+MAX_NODE_NAME = 190
+"""Maximum length of a node name. The protocol allows 200 characters, and additional agents append a number."""
 
 
 class SettingsError(Exception):
@@ -38,7 +43,7 @@ class SuiteSettings(msgspec.Struct, frozen=True):
     """The ``[suite]`` section: the daemons that ``seamark up`` starts here. Empty ``roles`` means ``USUAL_ROLES``."""
 
     roles: list[str] = []
-    agents: int = 1
+    agents: Annotated[int, Meta(ge=1, le=64)] = 1
     peer: str = ""
 
 
@@ -51,8 +56,8 @@ class LighthouseSettings(msgspec.Struct, frozen=True):
 
     address: str = ""
     events: str = ""
-    beat_interval: float = 0.1
-    agent_grace: float = 10.0
+    beat_interval: Annotated[float, Meta(ge=0.02, le=10)] = 0.1
+    agent_grace: Annotated[float, Meta(ge=1, le=3_600)] = 10.0
     metrics: str = ""
 
 
@@ -74,12 +79,12 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
 class AgentSettings(msgspec.Struct, frozen=True):
     """The ``[agent]`` section. An empty ``node`` means the host name, and ``slots = 0`` means automatic."""
 
-    node: str = ""
-    slots: int = 0
+    node: Annotated[str, Meta(max_length=MAX_NODE_NAME)] = ""
+    slots: Annotated[int, Meta(ge=0, le=65_535)] = 0
     host: str = "127.0.0.1"
     health_checks: list[str] = msgspec.field(default_factory=lambda: ["gpu"])
-    health_interval: float = 60.0
-    health_timeout: float = 30.0
+    health_interval: Annotated[float, Meta(ge=1, le=86_400)] = 60.0
+    health_timeout: Annotated[float, Meta(ge=0.1, le=3_600)] = 30.0
     preemption_notice: str = ""
     metrics: str = ""
 
@@ -102,10 +107,10 @@ class PathSettings(msgspec.Struct, frozen=True):
 class LogSettings(msgspec.Struct, frozen=True):
     """The ``[log]`` section. The ``worker_`` settings limit the ranks' logs; the others apply to the daemons' logs."""
 
-    level: str = "info"
-    format: str = "text"
-    worker_max_bytes: int = 67_108_864
-    worker_generations: int = 4
+    level: LogLevel = "info"
+    format: LogFormat = "text"
+    worker_max_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 40)] = 67_108_864
+    worker_generations: Annotated[int, Meta(ge=1, le=1_000)] = 4
 
 
 class SecuritySettings(msgspec.Struct, frozen=True):
@@ -216,7 +221,6 @@ KEYS: dict[str, msgspec.structs.FieldInfo] = {
 """The field definition of every setting, keyed by ``section.name``."""
 DIRECTORIES = ("paths.run", "paths.state", "paths.log", "security.keys", "coordinator.copies")
 """The settings that are absolute paths of directories."""
-CHOICES = {"log.level": LOG_LEVELS, "log.format": LOG_FORMATS}
 ADDRESSES = {"lighthouse.address": "29710", "lighthouse.events": "29711", "coordinator.address": "29712"}
 """The settings that are addresses, and the usual port of each."""
 METRICS = {"lighthouse.metrics": "29713", "coordinator.metrics": "29714", "agent.metrics": "29715"}

@@ -1,4 +1,4 @@
-"""Checks the values of settings. Each mistake becomes a sentence that says what to write instead."""
+"""Checks what the types of the settings can't express, such as addresses. Each message says what to write instead."""
 
 from __future__ import annotations
 
@@ -6,37 +6,17 @@ import os
 import re
 import urllib.parse
 from collections.abc import Mapping
-from typing import Any
 
 from seamark._base.hostnames import is_loopback, normalized, problem_of
-from seamark._base.value_checks import range_problem, suggest
+from seamark._base.value_checks import suggest
 from seamark._protocol.sockets import check_address
 from seamarkd.config.metrics_address import metrics_endpoint
 from seamarkd.config.notice_source import METADATA_SERVICES, cloud_of
-from seamarkd.config.settings import ADDRESSES, CHOICES, DIRECTORIES, HEALTH_CHECKS, KEYS, METRICS, ROLES
+from seamarkd.config.settings import ADDRESSES, DIRECTORIES, HEALTH_CHECKS, METRICS, ROLES
 from seamarkd.config.shared_suite import group_id
 from seamarkd.config.web_address import web_endpoint
 
 WILDCARDS = ("*", "0.0.0.0", "::")
-MAX_NODE_NAME = 190
-"""Maximum length of a node name. The protocol allows 200 characters, and additional agents append a number."""
-TYPE_NAMES = {
-    str: "text in quotes",
-    int: "a whole number",
-    bool: "true or false",
-    float: "a number of seconds",
-    list[str]: "a list of quoted strings",
-}
-RANGES: dict[str, tuple[str, float, float]] = {
-    "lighthouse.beat_interval": ("a number of seconds", 0.02, 10),
-    "lighthouse.agent_grace": ("a number of seconds", 1, 3_600),
-    "agent.health_interval": ("a number of seconds", 1, 86_400),
-    "agent.health_timeout": ("a number of seconds", 0.1, 3_600),
-    "agent.slots": ("a number of slots (0: automatic)", 0, 65_535),
-    "suite.agents": ("a number of agents", 1, 64),
-    "log.worker_max_bytes": ("a number of bytes", 1 << 20, 1 << 40),
-    "log.worker_generations": ("a number of generations", 1, 1_000),
-}
 NOT_LOOPBACK = (
     "can be reached from other machines. Without keys, every machine that reaches it can control the jobs. Make keys "
     "(seamark keys init) and set security.keys to their directory, or use 127.0.0.1. If you trust every machine on "
@@ -45,31 +25,27 @@ NOT_LOOPBACK = (
 
 
 def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
-    """Returns a (key, error message) pair for each invalid setting. ``values`` must contain all settings."""
+    """Returns a (key, error message) pair for each invalid setting. ``values`` has all settings, converted."""
     problems: list[tuple[str, str]] = []
     endpoints: dict[str, list[tuple[str, str]]] = {}
     pages: dict[str, list[tuple[str, str]]] = {}
     for key, value in values.items():
-        if problem := _value_problem(key, value):
-            problems.append((key, problem))
-        elif isinstance(value, list):
+        if isinstance(value, list):
             problem_of_one = _role_problem if key == "suite.roles" else _health_check_problem
             problems += [(key, problem) for problem in map(problem_of_one, value) if problem]
-        elif key in ADDRESSES and value:
-            try:
-                endpoints[key] = [parse_endpoint(address, ADDRESSES[key]) for address in _each(str(value))]
-            except ValueError as error:
-                problems.append((key, str(error)))
-        elif key == "web.address":
-            try:
-                web_endpoint(str(value))
-            except ValueError as error:
-                problems.append((key, str(error)))
-        elif key in METRICS and value:
-            try:
-                pages[key] = [metrics_endpoint(str(value), METRICS[key])]
-            except ValueError as error:
-                problems.append((key, str(error)))
+        if not isinstance(value, str):
+            continue
+        try:
+            if problem := _text_problem(key, value):
+                problems.append((key, problem))
+            elif key in ADDRESSES and value:
+                endpoints[key] = [parse_endpoint(address, ADDRESSES[key]) for address in _each(value)]
+            elif key in METRICS and value:
+                pages[key] = [metrics_endpoint(value, METRICS[key])]
+            elif key == "web.address":
+                web_endpoint(value)
+        except ValueError as error:
+            problems.append((key, str(error)))
     places = endpoints | pages
     keys = list(places)
     problems += [
@@ -117,18 +93,10 @@ def _each(value: str) -> list[str]:
     return [value] if value.startswith("ipc://") else value.split(",")
 
 
-def _value_problem(key: str, value: object) -> str:
-    """Validates one value, and returns an error message or an empty string. ``parse_endpoint`` checks addresses."""
-    if not _has_type(value, KEYS[key].type):
-        return f"must be {TYPE_NAMES[KEYS[key].type]}, not {value!r}"
-    if key in RANGES:
-        return range_problem(value, *RANGES[key])
-    if not isinstance(value, str):
-        return ""
+def _text_problem(key: str, value: str) -> str:
+    """Validates one text, and returns an error message or an empty string. ``parse_endpoint`` checks addresses."""
     if not value.isprintable():
         return f"has a character that can't be printed: {value!r}"
-    if key == "agent.node" and len(value) > MAX_NODE_NAME:
-        return f"can have at most {MAX_NODE_NAME} characters, not {len(value)}"
     if key == "agent.host":
         problem = problem_of(value) if value else "must not be empty"
         return f"{problem}: write the name or address by which other hosts reach this one" if problem else ""
@@ -136,16 +104,19 @@ def _value_problem(key: str, value: object) -> str:
         return problem_of(value) if value else ""
     if key == "coordinator.database":
         return _database_problem(value) if value else ""
-    if key in CHOICES and value not in CHOICES[key]:
-        return f"must be one of {', '.join(CHOICES[key])}, not {value!r}"
     if not value or os.path.isabs(value):
         return ""
     if key in DIRECTORIES:
         return f"must be an absolute path, not {value}"
-    if key == "agent.preemption_notice" and not is_url(cloud[1] if (cloud := cloud_of(value)) else value):
+    if key == "agent.preemption_notice" and not _names_web_page(value):
         clouds = ", ".join(METADATA_SERVICES)
         return f"must be the absolute path of a file, an http:// address, or one of {clouds}, not {value}"
     return ""
+
+
+def _names_web_page(notice: str) -> bool:
+    cloud = cloud_of(notice)
+    return is_url(cloud[1] if cloud else notice)
 
 
 def _database_problem(url: str) -> str:
@@ -182,12 +153,6 @@ def is_url(text: str) -> bool:
         return parts.scheme in ("http", "https") and bool(parts.hostname) and (parts.port or 1) > 0
     except ValueError:  # a wrong port, or wrong brackets
         return False
-
-
-def _has_type(value: object, kind: Any) -> bool:
-    if kind == list[str]:
-        return isinstance(value, list) and all(type(item) is str for item in value)
-    return type(value) is kind
 
 
 def _role_problem(role: str) -> str:
@@ -228,7 +193,9 @@ def parse_endpoint(address: str, usual_port: str) -> tuple[str, str]:
         raise ValueError(f"{address}: the port is missing, as in {address}:{usual_port}")
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65_536):
         raise ValueError(f"{address}: the port must be a number from 1 to 65535")
-    if problem := "" if host == "*" else problem_of(host) if host else "the host is missing":
+    if not host:
+        raise ValueError(f"{address}: the host is missing")
+    if host != "*" and (problem := problem_of(host)):
         raise ValueError(f"{address}: {problem}")
     return ("127.0.0.1" if host.lower() == "localhost" else normalized(host)), str(int(port))
 

@@ -100,11 +100,11 @@ def test_all_problems_are_listed_at_once_with_their_place(tmp_path: Path) -> Non
         f"{path}: lighthose: no such section; did you mean lighthouse?",
         f"{path}: coordinator.adress: no such key; did you mean address?",
         "--log-formt: log.formt: no such setting; did you mean log.format?",
-        f"{path}: agent.slots: must be a whole number, not True",
-        "--paths-run: paths.run: must be an absolute path, not here",
-        f"{path}: log.level: must be text in quotes, not 3",
-        f"{path}: security.keys: must be an absolute path, not here",
+        f"{path}: agent.slots: must be a whole number from 0 to 65535, not True",
+        f"{path}: log.level: must be one of debug, error, info, warning, not 3",
         "SEAMARK_SECURITY_INSECURE: security.insecure: must be true or false, not 'maybe'",
+        "--paths-run: paths.run: must be an absolute path, not here",
+        f"{path}: security.keys: must be an absolute path, not here",
     ]
 
 
@@ -118,10 +118,11 @@ def test_a_shared_suite_needs_an_existing_group_and_unix_sockets() -> None:
     )
 
 
-@pytest.mark.parametrize("text", ["", "soon", "-5", "nan", "1e3", "0.5", "4000"])
+@pytest.mark.parametrize("text", ["", "soon", "-5", "nan", "inf", "0.5", "4000"])
 def test_an_invalid_or_out_of_range_duration_is_refused(text: str) -> None:
     (problem,) = problems(None, {"SEAMARK_LIGHTHOUSE_AGENT_GRACE": text})
-    assert problem.startswith("SEAMARK_LIGHTHOUSE_AGENT_GRACE: lighthouse.agent_grace: must be ")
+    assert problem.startswith("SEAMARK_LIGHTHOUSE_AGENT_GRACE: lighthouse.agent_grace: ")
+    assert problem.endswith(f"must be a number of seconds from 1 to 3600, not {text!r}")
 
 
 @pytest.mark.parametrize(
@@ -182,13 +183,16 @@ def test_health_checks_are_read_from_the_file_and_from_the_environment(tmp_path:
 @pytest.mark.parametrize(
     ("key", "value", "problem"),
     [
-        ("LOG_WORKER_MAX_BYTES", "1000", "must be a number of bytes from 1048576 to 1099511627776"),
-        ("LOG_WORKER_GENERATIONS", "0", "must be a number of generations from 1"),
-        ("AGENT_SLOTS", "65536", "must be a number of slots (0: automatic) from 0 to 65535, not 65536"),
+        ("LOG_WORKER_MAX_BYTES", "1000", "must be a whole number from 1048576 to 1099511627776"),
+        ("LOG_WORKER_GENERATIONS", "0", "must be a whole number from 1 to 1000"),
+        ("AGENT_SLOTS", "65536", "must be a whole number from 0 to 65535, not '65536'"),
+        ("AGENT_SLOTS", "2.5", "must be a whole number from 0 to 65535, not '2.5'"),
+        pytest.param("AGENT_NODE", 191 * "n", "must be text of at most 190 characters", id="long-node"),
+        ("LOG_FORMAT", "xml", "must be one of json, text, not 'xml'"),
         ("AGENT_HEALTH_INTERVAL", "0.5", "must be a number of seconds from 1 to 86400"),
     ],
 )
-def test_numbers_out_of_their_range_are_refused(key: str, value: str, problem: str) -> None:
+def test_values_out_of_their_range_are_refused(key: str, value: str, problem: str) -> None:
     (said,) = problems(None, {f"SEAMARK_{key}": value})
     assert problem in said
 
