@@ -1,7 +1,7 @@
 """Converts records to JSON and back, even if they contain text that is not valid UTF-8.
 
 File names and environment variables can have such bytes. Python represents them as lone surrogates. The standard
-library writes these as escapes, msgspec refuses them.
+library writes these as escapes, and msgspec's JSON refuses them, so msgspec only converts and checks the types.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ import msgspec
 
 
 def to_json(record: Any) -> bytes:
-    try:
-        return msgspec.json.encode(record)
-    except UnicodeEncodeError:
-        return json.dumps(msgspec.to_builtins(record, str_keys=True)).encode()
+    """Encodes a record as JSON in ASCII."""
+    return json.dumps(msgspec.to_builtins(record, str_keys=True), separators=(",", ":")).encode()
 
 
 def from_json[T](data: bytes, kind: type[T]) -> T:
@@ -25,11 +23,6 @@ def from_json[T](data: bytes, kind: type[T]) -> T:
     Raises:
         msgspec.DecodeError: the text has no record of this kind.
     """
-    try:
-        return msgspec.json.decode(data, type=kind)
-    except msgspec.DecodeError:
-        if b"\\ud" not in data:
-            raise
     try:
         return msgspec.convert(json.loads(data), type=kind, str_keys=True)
     except ValueError as error:
