@@ -1,7 +1,7 @@
 """Internal helpers that need only the standard library. Every other part of Seamark may import them.
 
-Processes and the kernel: ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``, ``scheduling``,
-``system_calls`` and ``timers``.
+Processes and the kernel: ``cgroups``, ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``,
+``scheduling``, ``system_calls`` and ``timers``.
 
 Loading, identifying and patching code: ``after_import``, ``code_copy``, ``logger_packages``,
 ``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.

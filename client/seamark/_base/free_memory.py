@@ -8,7 +8,11 @@ from pathlib import Path
 
 import psutil
 
-from seamark._base.oom_kills import CGROUPS, OWN_CGROUP
+from seamark._base.cgroups import CGROUPS, OWN_CGROUP, hierarchies
+
+FILES = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
+PAGE_CACHE = {1: ("total_active_file", "total_inactive_file"), 2: ("active_file", "inactive_file")}
+"""The lines of ``memory.stat`` that count the page cache, by the version of cgroups."""
 
 
 def free_bytes(cgroups: Path = CGROUPS, own: Path = OWN_CGROUP) -> int:
@@ -25,24 +29,14 @@ def _limits(cgroups: Path, own: Path) -> Iterator[tuple[int, int]]:
     """Yields each limit on this process's memory, and the bytes that are free below it."""
     host = psutil.virtual_memory()
     yield host.total, host.available
-    for _, controllers, path in (line.split(":", 2) for line in (own.read_text() if own.exists() else "").splitlines()):
-        if not controllers:
-            mount, files, cache = cgroups, ("memory.max", "memory.current"), "{}_file"
-        elif "memory" in controllers.split(","):
-            mount, files, cache = (
-                cgroups / "memory",
-                ("memory.limit_in_bytes", "memory.usage_in_bytes"),
-                "total_{}_file",
-            )
-        else:
-            continue
-        group = Path(path.lstrip("/"))
-        for directory in (mount / part for part in (group, *group.parents)):
+    cgroup = own.read_text() if own.exists() else ""
+    for version, directories in hierarchies("memory", cgroup, cgroups):
+        for directory in directories:
             # Without a limit, the file is missing or has the word "max".
             with contextlib.suppress(OSError, ValueError, KeyError):
-                limit, usage = (int((directory / name).read_text()) for name in files)
+                limit, usage = (int((directory / name).read_text()) for name in FILES[version])
                 counts = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
-                cached = sum(int(counts[cache.format(kind)]) for kind in ("active", "inactive"))
+                cached = sum(int(counts[name]) for name in PAGE_CACHE[version])
                 # A data set of many files fills the kernel's caches of names.
                 cached += int(counts.get("slab_reclaimable", 0))
                 yield limit, limit - usage + cached

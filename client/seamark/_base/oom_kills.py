@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-CGROUPS, OWN_CGROUP = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+from seamark._base.cgroups import CGROUPS, OWN_CGROUP, hierarchies
 
 
 class OomKills:
@@ -20,7 +20,8 @@ class OomKills:
 
     def rose(self) -> bool:
         """Whether the counter has risen since the last call."""
-        before, self._last = self._last, _count_in(self._file)
+        before = self._last
+        self._last = _count_in(self._file)
         return self._last > before
 
 
@@ -38,18 +39,13 @@ def _count_in(file: Path | None) -> int:
 
 
 def own_counter(cgroup: str, root: Path = CGROUPS) -> Path | None:
-    """The file with the counter of a process's cgroup.
-
-    Args:
-        cgroup: the content of ``/proc/<pid>/cgroup``.
-        root: where cgroups are mounted.
-    """
-    for line in cgroup.splitlines():
-        _, controllers, path = line.split(":", 2)
-        relative = path.lstrip("/")
-        candidates = [root / relative / "memory.events"] if not controllers else []
-        if "memory" in controllers.split(","):
-            candidates = [root / "memory" / relative / "memory.oom_control", root / "memory" / "memory.oom_control"]
+    """The file with the counter of a process's cgroup. The arguments are those of `hierarchies`."""
+    for version, directories in hierarchies("memory", cgroup, root):
+        # The cgroups in between also count the kills of other jobs.
+        if version == 2:
+            candidates = [directories[0] / "memory.events"]
+        else:
+            candidates = [directories[0] / "memory.oom_control", directories[-1] / "memory.oom_control"]
         for file in candidates:
             if file.exists():
                 return file

@@ -12,13 +12,14 @@ import os, sys
 from pathlib import Path
 from seamark._base.free_memory import free_bytes
 from seamark._base.oom_kills import own_counter
+from seamark._base.system_calls import memfd_create
 
 assert own_counter(Path("/proc/self/cgroup").read_text())
 print("ready", flush=True)
 input()
 print(free_bytes() >> 20, flush=True)
 for line in sys.stdin:
-    os.posix_fallocate(os.memfd_create("any"), 0, int(line) << 20)
+    os.posix_fallocate(memfd_create("any"), 0, int(line) << 20)
 """
 
 

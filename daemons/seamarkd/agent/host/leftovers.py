@@ -27,7 +27,7 @@ from seamark._protocol.own_cluster import has_directory
 from seamark._worker.activity.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import processes
-from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields
+from seamarkd.agent.keeper.base.processes import command_of, descendants, parent_of, start_time
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import longest_stop
 
@@ -171,11 +171,11 @@ def keepers(directory: Path) -> list[LivingKeeper]:
     found: dict[int, LivingKeeper] = {}
     for pid in _own_processes(directory):
         for process in _process_id(pid):
-            keeper = keeper_of(_command(pid), directory, process)
+            keeper = keeper_of(command_of(pid), directory, process)
             if keeper is not None:
                 found[pid] = keeper
     # A worker that was just forked still has the command line of its keeper.
-    return [keeper for pid, keeper in found.items() if _parent(pid) not in found]
+    return [keeper for pid, keeper in found.items() if parent_of(pid) not in found]
 
 
 def keeper_of(command: list[str], directory: Path, process: ProcessId) -> LivingKeeper | None:
@@ -194,19 +194,10 @@ def keeper_of(command: list[str], directory: Path, process: ProcessId) -> Living
 def _own_processes(run: Path) -> Iterator[int]:
     """Yields this user's PIDs that see the same directory ``run``. In a container the path may lead elsewhere."""
     user = os.geteuid()
-    for name in os.listdir("/proc"):
-        if name.isdecimal():
-            with contextlib.suppress(OSError):
-                if os.stat(f"/proc/{name}").st_uid == user and has_directory(int(name), run):
-                    yield int(name)
-
-
-def _command(pid: int) -> list[str]:
-    """The process's command line; empty if it has ended."""
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="surrogateescape").split("\0")
-    except OSError:
-        return []
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError):
+            if os.stat(f"/proc/{pid}").st_uid == user and has_directory(pid, run):
+                yield pid
 
 
 def _environment(pid: int) -> dict[str, str]:
@@ -219,7 +210,7 @@ def _environment(pid: int) -> dict[str, str]:
 
 def _options(pid: int) -> dict[str, str]:
     """Maps each argument of a process's command line to the following one, to look up option values."""
-    return dict(itertools.pairwise(_command(pid)))
+    return dict(itertools.pairwise(command_of(pid)))
 
 
 def _identities(pid: int) -> Iterator[Identity]:
@@ -257,11 +248,3 @@ def _process_id(pid: int) -> list[ProcessId]:
         return [ProcessId(pid, start_time(pid))]
     except OSError:
         return []
-
-
-def _parent(pid: int) -> int:
-    """Returns the parent PID of a process, or 0 if the process has exited."""
-    try:
-        return int(stat_fields(pid)[1])
-    except OSError:
-        return 0

@@ -74,7 +74,7 @@ class Aws:
             yield Event(f"spot instance: {spot.action}", _time_or_none(spot.time))
         for event in self._optional("events/maintenance/scheduled", list[Aws._Scheduled]) or ():
             if event.code in self.STOPPING and event.state == "active" and not event.is_of_network():
-                yield Event(event.code, _time(event.not_before))
+                yield Event(event.code, _parse_event_time(event.not_before))
 
     def _optional[T](self, page: str, kind: type[T]) -> T | None:
         status, body = self._get(page)
@@ -171,7 +171,7 @@ class Azure:
         own = [event for event in listed if self._name.lower() in map(str.lower, event.resources)]
         for event in (event for kind in self.STOPPING for event in own if event.event_type == kind):
             if event.event_status == "Scheduled":
-                read = _time_or_none if event.event_type == "Preempt" else _time
+                read = _time_or_none if event.event_type == "Preempt" else _parse_event_time
                 yield Event(event.event_type, read(event.not_before))
             elif event.event_status == "Started" and event.event_id not in self._over:
                 yield Event(event.event_type)
@@ -239,7 +239,7 @@ def _time_or_none(text: str) -> float | None:
     return None
 
 
-def _time(text: str) -> float:
+def _parse_event_time(text: str) -> float:
     """Parses an event's time. Raises AnswerError on failure, since an event weeks away must not count as imminent."""
     at = _time_or_none(text)
     if at is None:
