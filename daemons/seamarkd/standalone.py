@@ -40,7 +40,7 @@ from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.rules.state import Node
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.worker_exits import longest_stop
-from seamarkd.config.directories import keep_from_cleaners, private, private_if_room, run_directory_with_room
+from seamarkd.config.directories import keep_from_cleaners, private, private_unless_disk_full, run_directory_with_room
 from seamarkd.config.rendezvous import Rendezvous
 from seamarkd.config.settings import AgentSettings
 from seamarkd.config.shared_secret import JobKeys
@@ -122,7 +122,7 @@ class EmbeddedDaemons(ABC):
     ) -> None:
         if why := why_unsupported():
             raise StateError(why)
-        self._state = private_if_room(state)
+        self._state = private_unless_disk_full(state)
         self._spools = spools
         self._spec = spec
         self._agent = agent

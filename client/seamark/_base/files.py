@@ -1,8 +1,9 @@
-"""Writes and renames files atomically, so that readers never see a partial file, even after a kill or power loss."""
+"""Locks files, and writes them atomically, so that readers never see a partial file, even after a power loss."""
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +15,8 @@ UNFINISHED = ".seamark-"
 PRIVATE = 0o600
 """The mode of a file that only its owner may read."""
 BLOCK = 1 << 20
+NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
+"""The errors of a file system that has no locks."""
 
 
 def write(
@@ -121,3 +124,16 @@ def fsync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def lock(descriptor: int, *, shared: bool = False) -> Literal["locked", "held", "unknown"]:
+    """Lock the file while it is open: "locked", "held" by another process, or "unknown" without support for locks."""
+    try:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return "held"
+    except OSError as error:
+        if error.errno in NO_LOCKS:
+            return "unknown"
+        raise
+    return "locked"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -10,6 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from seamark._base import files
 from seamark._protocol.messages import DIFFERS, ResumeVerdict
 
 Kind = Literal["parameter", "setting", "optimizer state", "tracked object", "buffer", "other model", "file"]
@@ -126,9 +126,7 @@ class RunFiles:
 
     def put(self, name: str, value: object) -> None:
         """Atomically writes ``value`` as JSON to the file ``name``."""
-        unfinished = self.directory / f".{name}.{os.getpid()}"
-        unfinished.write_bytes(msgspec.json.encode(value))
-        unfinished.replace(self.directory / name)
+        files.write(self.directory / name, msgspec.json.encode(value), sync="nothing")
 
     def get[T](self, name: str, kind: type[T]) -> T | None:
         with suppress(FileNotFoundError):

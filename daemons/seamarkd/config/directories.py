@@ -4,11 +4,11 @@ reboot."""
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from seamark._base import files
 from seamark._base.disk_space import NO_ROOM, is_out_of_room
 from seamark._protocol.default_addresses import check_owner, chosen_run_directory, default_state_directory
 from seamarkd.errors import NoRoomError, StateError
@@ -120,7 +120,7 @@ def private(path: Path) -> Path:
     return path
 
 
-def private_if_room(path: Path) -> Path:
+def private_unless_disk_full(path: Path) -> Path:
     """Calls `private`, but returns the path without a directory if its disk is full."""
     try:
         return private(path)
@@ -141,7 +141,7 @@ def keep_from_cleaners(directory: Path) -> None:
         if directory in _locks:
             os.close(_locks.pop(directory))
         _locks[directory] = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        fcntl.flock(_locks[directory], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        files.lock(_locks[directory], shared=True)
 
 
 def job_directory(job: str) -> Path:

@@ -14,13 +14,13 @@ import opcode
 import os
 import re
 import sys
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from types import CodeType
 
 from seamark._auto.loops import headers, rewriting
 from seamark._auto.loops.rewriting import MAY_UPDATE, Site
+from seamark._base import files
 from seamark._base.user_code import FRAMEWORKS, codes_in, package_of
 
 LEFT_ALONE = frozenset({"", "megatron", "seamark", "seamarkd", "torch", "triton", *FRAMEWORKS})
@@ -66,7 +66,8 @@ def _cached(name: object, inputs: bytes, compute: Callable[[], bytes]) -> bytes:
     directory = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "seamark/loops")
     path = directory / hashlib.sha256(ascii(name).encode()).hexdigest()[:32]
     with contextlib.suppress(OSError), path.open("rb") as file:
-        digest, result = file.read(DIGEST_BYTES), file.read()
+        digest = file.read(DIGEST_BYTES)
+        result = file.read()
         # It is code, so another user's file does not count.
         if os.fstat(file.fileno()).st_uid == os.geteuid() and digest == hashlib.sha256(inputs + result).digest():
             return result
@@ -74,9 +75,7 @@ def _cached(name: object, inputs: bytes, compute: Callable[[], bytes]) -> bytes:
     if directory.is_absolute() and not sys.dont_write_bytecode:
         with contextlib.suppress(OSError):
             directory.mkdir(0o700, parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as new:
-                new.write(hashlib.sha256(inputs + result).digest() + result)
-                os.replace(new.name, path)
+            files.write(path, hashlib.sha256(inputs + result).digest() + result, mode=files.PRIVATE, sync="nothing")
     return result
 
 
