@@ -97,8 +97,8 @@ def rename(old):
 
 
 def try_without(name):
+    from seamark._auto.install.process import install
     from seamark._auto.install.script import begin_script
-    from seamark.integrations import auto_resume
 
     notes = []
     (handler := logging.Handler()).emit = lambda record: notes.append(record.getMessage())
@@ -106,7 +106,7 @@ def try_without(name):
     if name != "plain":
         rename(name)
         os.environ["SEAMARK_AUTO_RESUME"] = "1"
-        auto_resume.install()
+        install()
     with tempfile.TemporaryDirectory() as place:
         os.chdir(place)
         if name != "plain":

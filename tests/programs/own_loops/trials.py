@@ -62,10 +62,9 @@ def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_jo
     around = contextlib.nullcontext()
     if resumes:
         from seamark._auto.install import fork_server as hooks
-        from seamark.integrations import auto_resume
 
         os.environ[AUTO_RESUME] = host_memory().id
-        auto_resume.install()
+        hooks.install()
         around = hooks.running_script(command)
     sys.argv, sys.path[0] = command, os.path.dirname(command[0])
     with around:
