@@ -79,7 +79,7 @@ def main(
       scripts/test-recipes.sh 50000 --count 100 --full-host  with little memory, a slow disk or a late peak
       scripts/test-recipes.sh 50000 --count 100 --wide-data  with own samplers, prefetchers, open files and so on
       scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
-      scripts/test-recipes.sh 17 trainer=no rollback=short   the script that the seed had in release 0.5.0
+      scripts/test-recipes.sh 17 trainer=no rollback=short   the choices that the seed had in release 0.5.0
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
       scripts/test-recipes.sh 1 2 3 --plain scaler=overflows failure=kill
 

@@ -165,7 +165,10 @@ _WIDE_DATA_OF_TRAINERS = WIDE_DATA | {
 }
 PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
 """What the writers of a format need beyond the extra ``dev``."""
-_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"]} | OUTPUTS | IN_USE | FULL_HOST
+START_METHODS = ["fork", "forkserver"]
+"""How a loader starts its workers. The first is Python's default up to 3.13, and the second from 3.14 on."""
+_OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"], "start_method": START_METHODS}
+_OF_ALL_TRAINERS |= OUTPUTS | IN_USE | FULL_HOST
 _OF_TABLES = {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
@@ -217,6 +220,8 @@ _CONFLICTS = {
     "prefetch": "source=memmap_shards source=memmap_windows",
     "loader_generator": "data=generator data=endless",
     "evaluation_data": "evaluation=no",
+    # torch can't send a dataset that has a torch.Generator to a worker.
+    "start_method=forkserver": "randomness=torch",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -248,13 +253,17 @@ def is_valid(recipe: Recipe) -> bool:
 def recipe_of(seed: int, **given: str) -> Recipe:
     """The seed's choices, overridden by the given ones, which may make the recipe invalid.
 
-    With ``trainer="no"`` and ``rollback="short"``, a seed has the choices that it had in release 0.5.0.
+    With ``trainer="no"`` and ``rollback="short"``, a seed has the choices that it had in release 0.5.0, and a start
+    method.
     """
     chance = random.Random(f"{seed} kind")
     trainers = chance.sample(list(TABLES), 4, counts=[2, 1, 1])
     wants_long, failure = chance.random() < LONG_SHARE, chance.choice(["kill", "exception"])
     fitting = (each for each in trainers if all(_is_known(each, *choice) for choice in given.items()))
     recipe = _drawn(seed, given.get("trainer") or next(fitting, "no"))
+    start_method = random.Random(f"{seed} start method").choice(START_METHODS)
+    if (recipe | given)["workers"] != "no" and is_valid(recipe | given | {"start_method": start_method}):
+        recipe["start_method"] = start_method
     long = recipe | {"rollback": "long", "snapshots": "rare", "failure": failure} | given
     is_long = given["rollback"] == "long" if "rollback" in given else wants_long and is_valid(long)
     return long if is_long else recipe | given
@@ -304,7 +313,7 @@ def described(recipe: Recipe) -> str:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    left_out = {"second_optimizer", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA}
+    left_out = {"second_optimizer", "start_method", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA}
     chosen = [each for each in chosen if each[0] not in left_out]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 

@@ -6,7 +6,6 @@ the ranks get the hooks and the host's memory, and all are restarted after a fai
 
 import atexit
 import contextlib
-import ctypes
 import gc
 import importlib
 import json
@@ -33,8 +32,6 @@ with warnings.catch_warnings():
         importlib.import_module(module)
 
 PREEMPTED, ABORTED, VANISHED, RESTARTS = 143, 130, 137, 3
-CLONE_NEWNS = 0x20000
-CLONE_NEWUTS = 0x4000000
 
 
 def fork(function, *arguments):
@@ -61,11 +58,10 @@ def run_rank(rank, resumes):
     sys.argv, around = ["../train.py"], contextlib.nullcontext()
     if resumes:
         from seamark._auto.install import fork_server as hooks
-        from seamark.integrations import auto_resume
 
         logging.getLogger("seamark").addHandler(handler := logging.StreamHandler())
         handler.setFormatter(logging.Formatter("note: %(message)s"))
-        auto_resume.install()
+        hooks.install()
         around = hooks.running_script(sys.argv)
     with around:
         runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
@@ -122,8 +118,7 @@ def run_job(ranks, timeout):
 
 def become_host(setup):
     """Enters new namespaces, and runs the words of ``Host.setup`` in them."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS | CLONE_NEWUTS):
-        raise OSError(ctypes.get_errno(), "unshare has failed")
+    os.unshare(os.CLONE_NEWNS | os.CLONE_NEWUTS)
     subprocess.run([*setup, "true"], check=True)
 
 

@@ -228,16 +228,6 @@ def finish(**results):
     _append("compilations", f"{counters['stats']['unique_graphs']} graphs, {counters['graph_break'].total()} breaks\n")
 
 
-def _settle_before_fork():
-    """Lets gloo's threads finish with the last collective.
-
-    They enter Python to free its tensors. In Python 3.11, a loader's worker that is forked at that moment inherits
-    the lock of the list of threads, and hangs for good, with or without Seamark.
-    """
-    if torch.distributed.is_initialized():
-        time.sleep(0.02)
-
-
 def begin():
     """An unseeded reference gets the seed that the job had, and all processes count their updates.
 
@@ -247,6 +237,5 @@ def begin():
         torch.manual_seed(int(seed.read_text()))
     _append("seeds", f"{torch.initial_seed()}\n")
     register_optimizer_step_post_hook(_after_update)
-    os.register_at_fork(before=_settle_before_fork)
     if (RECORDS / "disk-rate").exists() or (RECORDS / "kills-write").exists():
         _mock_disk()

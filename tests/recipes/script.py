@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import textwrap
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -21,6 +22,14 @@ TEMPLATES = jinja2.Environment(
 _OF_LOADERS = {"Mixer", "Buckets", "Augmented", "RandomRows", "FileRows", "MappedRows", "parse", "open_shard"}
 WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"} | _OF_LOADERS
 """This code may be compiled, run in a thread or in a loader's worker, or be called for a snapshot."""
+PROGRAM = "# The program begins here.\n"
+"""The line of each template after which the main guard comes."""
+GUARDS = {
+    "script": 'if __name__ == "__main__":',
+    "package": 'if multiprocessing.current_process().name == "MainProcess":',
+}
+"""By the choice ``place``. A package trains while it is imported, so its own name can't tell it from a worker's."""
+_BEFORE_FAILURES = (*GUARDS.values(), "multiprocessing.set_start_method(", "probe.begin()")
 
 
 def script_of(recipe: Recipe) -> str:
@@ -32,8 +41,20 @@ def script_of(recipe: Recipe) -> str:
     values |= {"is_wide": has_wide_data(recipe), "epoch_length": epoch_length(recipe), "line_length": LINE_LENGTH}
     text = template.render(values, scheduler_arguments=arguments, pem_body=PEM_BODY, is_large=is_full_host(recipe))
     text = text.replace("$", "self." if recipe["structure"] == "class" else "")
+    definitions, program = text.split(PROGRAM)
+    text = f"{definitions}{PROGRAM}{GUARDS[recipe['place']]}\n{textwrap.indent(program, '    ')}"
     lines = "".join(f"{line}\n" for line in text.splitlines() if line.strip())
     return re.sub(r"^(?=class |( {4})?def |# )", "\n", lines, flags=re.MULTILINE)
+
+
+def launcher_of(recipe: Recipe) -> str:
+    """The script that starts the training if that is the installed module ``trainer``."""
+    start = "import trainer"
+    if recipe["trainer"] != "no":
+        # Seamark takes the files that a package without a loop writes during its import for caches.
+        # Pickle finds the classes of a dataset only if the running module is in sys.modules.
+        start = f"import runpy; runpy.run_module('trainer', alter_sys={recipe['start_method'] == 'forkserver'})"
+    return f"{GUARDS['script']}\n    {start}\n"
 
 
 def statements(script: str) -> dict[int, str]:
@@ -42,7 +63,7 @@ def statements(script: str) -> dict[int, str]:
     found = (node for top in tops for node in ast.walk(top) if isinstance(node, ast.stmt))
     lines, left_out = script.splitlines(), ast.Import | ast.ImportFrom | ast.FunctionDef | ast.ClassDef
     texts = {node.lineno: lines[node.lineno - 1].strip() for node in found if not isinstance(node, left_out)}
-    return {number: text for number, text in texts.items() if text != "probe.begin()"}
+    return {number: text for number, text in texts.items() if not text.startswith(_BEFORE_FAILURES)}
 
 
 def with_calls(script: str, calls: Mapping[int, str]) -> str:

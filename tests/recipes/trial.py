@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import re
@@ -20,7 +21,7 @@ from recipes.jobs_in_use import JobsInUse
 from recipes.ownership import Ownership, is_about_ownership
 from recipes.rollbacks import Rollback, rollbacks
 from recipes.runners import PREEMPTED, VANISHED, Runners, ranks_of
-from recipes.script import script_of, statements, with_calls
+from recipes.script import launcher_of, script_of, statements, with_calls
 from recipes.trees import comparable, is_named, tree_of, unnamed
 from recipes.wide_data import other_batches
 
@@ -34,6 +35,8 @@ PROGRESS = re.compile(
 )
 """The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write
 is late on a busy machine that saves each second."""
+SEMAPHORES_OF_KILLED = "resource_tracker: There appear to be"
+"""Python's own warning when it removes the semaphores of a killed process whose workers came from a fork server."""
 
 
 class Limit(NamedTuple):
@@ -143,8 +146,8 @@ def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
     """The recipe with the plainest value for each choice that the failure does not need."""
     for count in (8, 3, 1):
         names = [name for name in reversed(recipe) if recipe[name] != PLAIN[name]]
-        for first in range(0, len(names), count):
-            plainer = recipe | {name: PLAIN[name] for name in names[first : first + count]}
+        for batch in itertools.batched(names, count):
+            plainer = recipe | {name: PLAIN[name] for name in batch}
             if is_valid(plainer) and fails(plainer):
                 recipe = plainer
     return recipe
@@ -161,8 +164,7 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     shutil.copy(probe.__file__, home / "site-packages")
     if recipe["place"] == "package":
         (home / "site-packages/trainer.py").write_text(script)
-        # Seamark takes the files that a package without a loop writes during its import for caches.
-        script = "import trainer\n" if recipe["trainer"] == "no" else "import runpy\nrunpy.run_module('trainer')\n"
+        script = launcher_of(recipe)
     (home / "train.py").write_text(script)
 
 
@@ -262,6 +264,8 @@ def _differences(plain: Path, job: Path, recipe: Recipe, of_others: Collection[s
         yield Verdict("other result", f"{names[0]} and {len(names) - 1} more")
     reference = tree_of(plain)
     notes = _warnings(job) - _warnings(plain)
+    if _records(job, "oom-kills") or _records(job, "killed-writes-*") or {"kill", "vanish"} & {*_failure_kinds(recipe)}:
+        notes = {note for note in notes if not note.startswith(SEMAPHORES_OF_KILLED)}
     of_host = {note for note in notes if full_host.is_justified(note, recipe)}
     notes -= of_host
     may_keep_versions = machines.vanishes(recipe) and recipe["next_job"] != "usual"

@@ -22,13 +22,18 @@ def wide_data_of(seed: int, **given: str) -> Recipe:
     chance = random.Random(f"{seed} wide data")
     recipe = recipe_of(seed, **given) | {"compares_batches": "yes"}
     recipe |= _needs(recipe) | given
+    # The start method must not change the other choices, so it yields to them.
+    start_method = recipe["start_method"]
+    recipe["start_method"] = PLAIN["start_method"]
+    given.pop("start_method", None)
     for name in DRAWN:
         lots = WIDE_DATA[name] + MORE_LIKELY.get(name, [])
         wishes = [given[name]] if name in given else chance.sample(lots, len(lots))
         wished = (recipe | {name: value} for value in wishes)
         candidates = (each | _displaced(each) | given for each in wished)
         recipe = next(filter(is_valid, candidates), recipe)
-    return recipe
+    with_start_method = recipe | {"start_method": start_method}
+    return with_start_method if is_valid(with_start_method) else recipe
 
 
 def _needs(recipe: Recipe) -> Recipe:

@@ -6,7 +6,8 @@ from recipes.choices import outputs_of, recipe_of
 from recipes.full_host import full_host_of
 from recipes.in_use import in_use_of
 from recipes.runners import started
-from recipes.trial import try_recipe
+from recipes.trial import Verdict, try_recipe
+from recipes.wide_data import wide_data_of
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -43,7 +44,8 @@ def check(runners, home, seed, choices):
     pytest.importorskip("h5py")
     if choices["machines"] == "bucket":
         choices["machines"] = "directory"
-    verdict = try_recipe(runners, home, recipe_of(seed, **choices), seed)
+    recipe = recipe_of(seed, **choices) | {"start_method": "fork"}  # as when these seeds were found
+    verdict = try_recipe(runners, home, recipe, seed)
     assert not verdict.is_failure, verdict
 
 
@@ -60,3 +62,9 @@ def test_a_seed_in_a_directory_that_is_in_use(without_daemons, tmp_path, case):
 @pytest.mark.parametrize("case", FULL_HOST)
 def test_a_seed_on_a_full_host(without_daemons, tmp_path, case):
     check(without_daemons, tmp_path, FULL_HOST[case], {"machines": "same"} | full_host_of(FULL_HOST[case]))
+
+
+@pytest.mark.parametrize("seed", [858008, 858027, 858029])
+def test_a_seed_whose_workers_come_from_a_fork_server(without_daemons, tmp_path, seed):
+    choices = wide_data_of(seed, device="cpu", compile="no", start_method="forkserver")
+    assert try_recipe(without_daemons, tmp_path, recipe_of(seed, **choices), seed) == Verdict()

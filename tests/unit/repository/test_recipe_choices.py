@@ -1,5 +1,6 @@
 """The generator of training scripts chooses all trainers and long rollbacks, and measures the rollbacks."""
 
+import itertools
 from collections import Counter
 
 import pytest
@@ -25,6 +26,13 @@ def test_each_trainer_has_many_scripts_and_most_of_them_aim_at_a_long_rollback(r
 
 def test_each_script_is_python(recipes):
     assert all(statements(script_of(recipe)) for recipe in recipes[:60])
+
+
+def test_the_scripts_of_each_trainer_start_their_workers_in_both_ways(recipes):
+    with_workers = [recipe for recipe in recipes if recipe["workers"] != "no"]
+    drawn = {(recipe["trainer"], recipe["start_method"]) for recipe in with_workers}
+    assert drawn == set(itertools.product(TABLES, ["fork", "forkserver"]))
+    assert all(f'"{recipe["start_method"]}"' in script_of(recipe) for recipe in with_workers[:30])
 
 
 def test_a_seed_can_still_give_its_choices_of_release_0_5_0():
