@@ -102,7 +102,8 @@ def launch(system: str, python: str, plan: Plan, settings: Record, first_step: i
             # By default, the first checkpoint would come after minutes. The later jobs have the default interval.
             environment = environment | {"SEAMARK_SAVE_EVERY": str(settings["save_every"])}
         if next((kind for step, kind in plan.kinds.items() if step > first_step), "") in STALLS:
-            environment = environment | {"SEAMARK_IDLE_TIMEOUT": str(TIMEOUT_AS_RUN)}
+            timeouts = ("SEAMARK_DEADLOCK_TIMEOUT", "SEAMARK_WAIT_TIMEOUT")
+            environment = environment | dict.fromkeys(timeouts, str(TIMEOUT_AS_RUN))
         return Command([python, "-m", "seamarkd.cli", "run", "--auto-resume", *job], environment | seamark_sources())
     # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
     environment = environment | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}

@@ -91,10 +91,8 @@ class SimulatedHosts:
     def start(self) -> None:
         """Registers the hosts, submits the job, and starts its ranks."""
         for host in self._hosts:
-            hello = m.NodeHello(
-                host, host, f"tcp://{host}:1", RANKS_PER_HOST, SOFTWARE, gpus=GPUS, takes_own_slots=True
-            )
-            self._to_lighthouse(host.encode(), hello.for_first_release())
+            hello = m.NodeHello(host, host, f"tcp://{host}:1", RANKS_PER_HOST, SOFTWARE, gpus=GPUS)
+            self._to_lighthouse(host.encode(), hello)
             self._to_coordinator(host.encode(), hello)
         spec = m.JobSpec(
             name=JOB,

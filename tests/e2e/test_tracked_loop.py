@@ -25,7 +25,7 @@ def test_a_step_with_a_transient_nan_is_computed_again(tmp_path):
 
 def test_a_hang_is_found_and_explained(tmp_path):
     # By default, the job would wait for a minute.
-    options = ("--nproc-per-node", "2", "--env", "SEAMARK_IDLE_TIMEOUT=2")
+    options = ("--nproc-per-node", "2", "--env", "SEAMARK_DEADLOCK_TIMEOUT=2", "--env", "SEAMARK_WAIT_TIMEOUT=2")
     arguments = (str(tmp_path / "out"), "5", "hang")
     with standalone(tmp_path, *options, script=PROGRAMS / "watched_loop.py", arguments=arguments) as run:
         assert run.finish() == 0, run.text() + run.logs()

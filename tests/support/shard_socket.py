@@ -58,16 +58,6 @@ class ShardServer:
             lambda: frozenset({"n0"}),
         )
 
-    def be_of_the_first_release(self) -> None:
-        """From now on its connections tell no release."""
-        self._ended.set()
-        self._thread.join()
-        self._socket.close(0)
-        socket = self._context.socket(zmq.ROUTER)
-        # As in that release: the next consumer of a process has the name of the last one.
-        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        self._start(socket)
-
     def _serve(self) -> None:
         while not self._ended.is_set():
             if not self._socket.poll(20):

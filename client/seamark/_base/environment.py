@@ -19,8 +19,6 @@ ALONE = "SEAMARK_ALONE"
 """Set if the worker has an agent of its own (``seamark.autorestart``). Then it sends its node's name when it joins."""
 MIN_WORLD_SIZE = "SEAMARK_MIN_WORLD_SIZE"
 """The smallest number of ranks that form a quorum."""
-TAKES_REPORTS = "SEAMARK_TAKES_REPORTS"
-"""Set by an agent that takes ``RankReport``, so that a rank need not ask."""
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_DIGESTS = "SEAMARK_CHECKPOINT_DIGESTS"
 """A file of this host with the digests of checkpoints that a process has read already (``seamark.checkpoints``)."""
@@ -98,7 +96,7 @@ STORE = "SEAMARK_STORE"
 
 
 class DrillStage(StrEnum):
-    """The values of `DRILL`. A coordinator of an earlier release, which would count a failure, leaves it at `ASKED`."""
+    """The values of `DRILL`."""
 
     ASKED = "asked"
     DUE = "due"

@@ -16,8 +16,8 @@ Overhead = float | Literal["auto"] | None
 DAY = 86_400.0
 TIMEOUT = Duration(unlimited=0.0, longest=1e9 - 1)
 """A timeout of the ranks and the agent, for which 0.0 means no limit."""
-INTERVAL = Duration(word="never", allows_zero=True)
-BOUNDED = Duration(unlimited=DAY, word="")
+INTERVAL = Duration(allows_zero=True)
+BOUNDED = Duration(unlimited=DAY)
 """A duration whose readers need a finite number, so that ``none`` means a day."""
 
 SECTIONS: dict[str, list[JobSetting[Any]]] = {}
@@ -90,26 +90,17 @@ PLAIN_SAVE_AT_SIGTERM = _declare(
     "SIGTERM leaves an ordinary checkpoint in a directory, and not an emergency checkpoint, even for a large state.",
     "train/preemption.md#the-emergency-checkpoint")
 SAVE_TIMEOUT = _declare(
-    "SEAMARK_SAVE_TIMEOUT", Duration(unlimited=DAY, word="", longest=DAY), 30.0,
+    "SEAMARK_SAVE_TIMEOUT", Duration(unlimited=DAY, longest=DAY), 30.0,
     "The time that a job has to save when it is stopped. `none` is the maximum, a day.",
     "train/preemption.md#the-time-to-save")
-# Most silences that are shorter than the default end by themselves.
-SAVE_WHILE_WAITING = _declare(
-    "SEAMARK_SAVE_WHILE_WAITING", Duration(), 5.0,
-    "The time after which hosts that wait for a lost one save their snapshots.",
-    "operate/hosts.md#when-a-node-is-lost")
 BUCKET_TIMEOUT = _declare(
-    "SEAMARK_BUCKET_TIMEOUT", Duration(unlimited=DAY, word="", allows_zero=True), 120.0,
+    "SEAMARK_BUCKET_TIMEOUT", Duration(unlimited=DAY, allows_zero=True), 120.0,
     "The time for which a request to an unreachable bucket is retried. `none` is a day.",
     "train/buckets.md#storage-errors")
 PROBE_AT_SIGTERM = _declare(
     "SEAMARK_PROBE_AT_SIGTERM", Switch(), True,
     "If off, a rank exits right after its save, without recording the next step. The next resume is then not checked.",
     "train/checks.md#after-sigterm")
-CTRL_C = _declare(
-    "SEAMARK_CTRL_C", Choice(("interrupt", "terminate")), "interrupt",
-    "What Ctrl-C sends to the ranks: SIGINT with `interrupt`, or SIGTERM with `terminate`.",
-    "train/preemption.md#ctrl-c")
 MASTER_SIGTERM: JobSetting[str | None] = _declare(
     "SEAMARK_MASTER_SIGTERM", Choice(("leave", "stop")), None,
     "What SIGTERM or a preemption notice to the master's command does after the save. With `leave`, the other hosts "
@@ -131,16 +122,12 @@ TRAINER_DIR = _declare(
 _section("Failure detection and recovery")
 DEADLOCK_TIMEOUT: JobSetting[float | None] = _declare(
     "SEAMARK_DEADLOCK_TIMEOUT", TIMEOUT, None,
-    "The time that all ranks of a tracked loop may wait in collectives before the job counts as hung.",
+    "The time that all ranks may wait in collectives before the job counts as hung.",
     "guide/failures.md#hangs", "at least 60")
 WAIT_TIMEOUT: JobSetting[float | None] = _declare(
     "SEAMARK_WAIT_TIMEOUT", TIMEOUT, None,
     "The time that a rank may wait elsewhere while no rank makes progress.",
     "guide/failures.md#hangs", "at least 600")
-IDLE_TIMEOUT: JobSetting[float | None] = _declare(
-    "SEAMARK_IDLE_TIMEOUT", TIMEOUT, None,
-    "Sets both of the above. `none` also turns off the step timeout.",
-    "guide/failures.md#hangs")
 STEP_TIMEOUT: JobSetting[float | None] = _declare(
     "SEAMARK_STEP_TIMEOUT", TIMEOUT, None,
     "The time that a rank may compute while no rank makes progress.",
@@ -164,7 +151,7 @@ EXIT_TIMEOUT = _declare(
     "The time that an exiting worker may stall in destructors. `none` is a day.",
     "reference/workers.md#the-end-of-a-worker")
 LOGGER_TIMEOUT = _declare(
-    "SEAMARK_LOGGER_TIMEOUT", Duration(unlimited=DAY, word="", allows_zero=True), 5.0,
+    "SEAMARK_LOGGER_TIMEOUT", Duration(unlimited=DAY, allows_zero=True), 5.0,
     "The time that a snapshot waits for loggers to flush. A restart waits as long for their processes to finish, but "
     "at most 8 s. `none` is a day. With 0, loggers are not flushed, and their processes end like any other.",
     "frameworks.md#loggers")
@@ -214,10 +201,6 @@ EXCLUDE_OUTPUTS: JobSetting[list[str]] = _declare(
     "SEAMARK_EXCLUDE_OUTPUTS", Several(":"), [],
     "The values of `--exclude-output`, separated by colons.",
     "guide/files.md#on-a-new-machine")
-COPY_CHANGED_FILES = _declare(
-    "SEAMARK_COPY_CHANGED_FILES", Switch(), False,
-    "Copies each file that changes during training in the run's directories, whoever has written it.",
-    "train/outputs.md#what-travels")
 SAME_RUN = _declare(
     "SEAMARK_SAME_RUN", Switch(), False,
     "Resumes a run that would be refused, because its fingerprint differs although no file was edited, or because an "
@@ -258,12 +241,7 @@ REFUSE_RELAYS = _declare(
 SETTINGS = {setting.name: setting for section in SECTIONS.values() for setting in section}
 
 
-def checked_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the settings that earlier releases need in another spelling. Raises a ValueError if any is invalid."""
-    spelled = {}
-    for name, setting in SETTINGS.items():
+def check_settings(environ: Mapping[str, str]) -> None:
+    """Raises a ValueError if a setting is invalid."""
+    for setting in SETTINGS.values():
         setting.read(environ)
-        text = environ.get(name, "").strip()
-        if text and setting.type.spell(text) != text:
-            spelled[name] = setting.type.spell(text)
-    return spelled

@@ -30,10 +30,6 @@ class Text:
         """Returns the value of ``text``."""
         return text
 
-    def spell(self, text: str) -> str:
-        """Returns a valid ``text`` in the form that the daemons and ranks of earlier releases understand too."""
-        return text
-
 
 class Switch(Text):
     """On or off."""
@@ -45,9 +41,6 @@ class Switch(Text):
             raise ValueError("is not a switch: set it to 1 or 0, true or false, yes or no, on or off")
         return SWITCH_WORDS[text.lower()]
 
-    def spell(self, text: str) -> str:
-        return "1" if self.parse(text) else "0"
-
 
 @dataclass
 class Duration(Text):
@@ -55,13 +48,11 @@ class Duration(Text):
 
     Attributes:
         unlimited: the value of these two words.
-        word: their spelling for earlier releases. If it is empty, these need the number.
         unit: the unit of the value, and of a number without one.
     """
 
     name = "duration"
     unlimited: float = math.inf
-    word: str = "none"
     allows_zero: bool = False
     longest: float = math.inf
     unit: str = "s"
@@ -79,11 +70,6 @@ class Duration(Text):
             limits += f" and at most {self.longest:g} s"
         examples = "90, 10m or 2h" if self.unit == "s" else "10m or 2h"
         raise ValueError(f"is not a valid duration: set it to {limits}, such as {examples}, or to none")
-
-    def spell(self, text: str) -> str:
-        if self.word and text.lower() in NO_LIMIT:
-            return self.word
-        return f"{self.parse(text):.15g}"
 
 
 @dataclass
@@ -145,8 +131,6 @@ class Choice(Text):
             raise ValueError(f"is not valid: set it to {', '.join(self.words[:-1])} or {self.words[-1]}")
         return text.lower()
 
-    spell = parse
-
 
 class Location(Text):
     """A path or a URL. A leading ``~`` is the home directory."""
@@ -155,8 +139,6 @@ class Location(Text):
 
     def parse(self, text: str) -> str:
         return os.path.expanduser(text)
-
-    spell = parse
 
 
 @dataclass

@@ -35,7 +35,7 @@ from seamark._base.job_settings import (
     PROBE_AT_SIGTERM,
     SAVE_TIMEOUT,
     Overhead,
-    checked_settings,
+    check_settings,
 )
 from seamark._base.unknown_variables import unknown_variables
 from seamark._checkpoint_files.marks import CheckpointError
@@ -810,7 +810,7 @@ def explained() -> Iterator[None]:
 
 def _check_variables() -> None:
     """Raises a ValueError for an invalid setting, and warns of unknown ones if ``seamark run`` has not done so."""
-    checked_settings(os.environ)
+    check_settings(os.environ)
     if own_rank() == 0 and (ADDRESS not in os.environ or ALONE in os.environ):
         for warning in unknown_variables(os.environ):
             tell_user(warning)

@@ -19,7 +19,7 @@ from seamark._protocol.codec import ProtocolError, decode, encode
 from seamark._protocol.keys import Key
 from seamark._protocol.messages import Event, EventBeat, Snapshot, SnapshotRequest
 from seamark._protocol.own_cluster import Lighthouse
-from seamark._protocol.sockets import connect, make_socket, receive
+from seamark._protocol.sockets import connect, make_socket, receive_with_frame, release_of
 from seamark._protocol.topics import topics
 
 log = logging.getLogger(__name__)
@@ -133,18 +133,22 @@ class Connection:
             ready = [source for source, _ in poller.poll(max(0, int((repeat_at - time.monotonic()) * 1_000) + 1))]
             # Snapshots first: an event that is read before a newer snapshot would make it outdated.
             if self._requests in ready:
-                self._read(receive(self._requests))
+                self._read(self._requests)
             elif self._events in ready:
-                self._read((receive(self._events) or [])[1:])
+                self._read(self._events)
             if time.monotonic() >= repeat_at:
                 repeat_at = time.monotonic() + REPEAT_INTERVAL
                 self._ask(job for subscriber in self._subscribers for job in subscriber.wanted)
 
-    def _read(self, frames: list[bytes] | None) -> None:
-        if frames is None:
+    def _read(self, socket: zmq.Socket[Any]) -> None:
+        received = receive_with_frame(socket)
+        if received is None:
             return
+        frames, last = received
+        if socket is self._events:
+            del frames[0]  # the topic
         try:
-            message = decode(frames)
+            message = decode(frames, release_of(last))
         except ProtocolError as error:
             self._log_unreadable(error)
             return

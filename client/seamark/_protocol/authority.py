@@ -50,6 +50,7 @@ from seamark._protocol.messages import (
     PaceRequest,
     PrepareFailed,
     RankJoin,
+    RankLaunched,
     RankReport,
     ReadLog,
     ReleaseShard,
@@ -100,6 +101,7 @@ _OF_A_NODE = _TO_GROUPS | frozenset[type[Message]]({Beat, LastQuorum, MemberLost
 """Message types sent from agents to the lighthouse."""
 _OF_REPLICAS = frozenset[type[Message]]({ReplicaBeat, ReplicaJoin, ReplicaLeave, ReplicaWithdraw})
 """Message types sent from managers of replica groups to the lighthouse."""
+_TO_OWN_AGENT = frozenset({AbortJob, MemberStuck, RankLaunched, RankReport, SharedState, Timeline, WorkerHello})
 _OF_SHARDS = frozenset[type[Message]](
     {
         CheckpointShard,
@@ -190,9 +192,7 @@ MAY_SEND: dict[Receiver, dict[Role, frozenset[type[Message]]]] = {
         "operator": _OF_A_PERSON,
         "guest": _TO_COORDINATOR | _OF_A_PERSON,
     },
-    "agent": {
-        "worker": _TO_GROUPS | _OF_SHARDS | {AbortJob, MemberStuck, SharedState, Timeline, WorkerHello, RankReport}
-    },
+    "agent": {"worker": _TO_GROUPS | _OF_SHARDS | _TO_OWN_AGENT},
     "manager": {"client": frozenset({CommitVote, RankJoin, StateAddressRequest})},
 }
 """By receiver and role, the messages that may be sent."""

@@ -11,6 +11,7 @@ refuses other values that are out of bounds.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import StrEnum
 
 import msgpack
@@ -18,40 +19,26 @@ import msgspec
 
 from seamark._protocol import releases
 from seamark._protocol.fitting import cut_texts, sentence
-from seamark._protocol.messages import TYPES, VERSION, Message
-from seamark._protocol.messages.base import Count
+from seamark._protocol.messages import TYPES, VERSION, Message, Refused
 
 MAGIC = b"SM"
 MAX_BODY = 8 << 20
 """Bytes of the largest body; sockets have the same limit (ZMQ_MAXMSGSIZE)."""
 MAX_ITEMS = 200_000
-SMALL_BODY = 65_536
-"""Bytes of the largest body that is decoded in one pass; a larger one is first unpacked with ``MAX_ITEMS`` as limit."""
+LARGE_BODY = 65_536
+"""Bytes above which the peers of a message share one encoded body."""
 
 SHORTER = (MAX_BODY, 1_000, 100)
 """Length limits for human-readable strings, tried in this order until the message fits."""
 
 _HEADERS = {number: MAGIC + bytes((VERSION, number)) for number in TYPES}
-_encode_body = msgspec.msgpack.Encoder().encode
-
-
-class _Decoders(dict[bytes, "msgspec.msgpack.Decoder[Message]"]):
-    """Decoders by header. Each is made with the first message of its type: most processes receive few types."""
-
-    def __missing__(self, header: bytes) -> msgspec.msgpack.Decoder[Message] | None:
-        if header not in _HEADERS.values():
-            return None
-        decoder = self[header] = msgspec.msgpack.Decoder(TYPES[header[3]])
-        return decoder
-
-
-_decoders = _Decoders()
 
 
 def expect(*kinds: type[Message]) -> None:
-    """Builds the decoders for ``kinds`` in advance, because building one costs as much as decoding 1,000 messages."""
+    """Has msgspec analyze the fields of ``kinds`` in advance, which costs as much as decoding hundreds of messages."""
     for kind in kinds:
-        _decoders[_HEADERS[kind.type_id]]
+        with suppress(msgspec.ValidationError):
+            msgspec.convert({}, type=kind)
 
 
 class Reason(StrEnum):
@@ -80,8 +67,24 @@ class ProtocolError(Exception):
         self.request = request
 
 
+class OtherReleaseError(ProtocolError):
+    """A message of another release. The text is for a client that has received it from a daemon.
+
+    Attributes:
+        release: the sender's release; empty if it names none.
+    """
+
+    def __init__(self, release: str) -> None:
+        super().__init__(Reason.VERSION, releases.mismatch(release, releases.VERSION))
+        self.release = release
+
+
 class UnsendableError(ValueError):
     """A message that no peer would accept, and that was not sent. The text names the field and its limit."""
+
+
+_latest: tuple[Message | None, list[bytes]] = (None, [])
+"""The last large message and its frames: it may go to a thousand nodes."""
 
 
 def encode(message: Message) -> list[bytes]:
@@ -92,28 +95,11 @@ def encode(message: Message) -> list[bytes]:
     Raises:
         UnsendableError: another field is out of bounds, or the message is too large.
     """
-    header = _HEADERS[message.type_id]
-    if not message.passed_on:
-        try:
-            body = _encode_body(message)
-            if len(body) <= SMALL_BODY:
-                _decoders[header].decode(body)
-                return [header, body]
-        except (ValueError, TypeError, OverflowError, msgspec.MsgspecError):
-            pass  # the slow path makes the message fit, or finds the error
-    return _large_or_odd(message)
-
-
-_latest: tuple[Message | None, list[bytes]] = (None, [])
-"""The last large message and its frames: it may go to a thousand nodes."""
-
-
-def _large_or_odd(message: Message) -> list[bytes]:
     global _latest
     latest, frames = _latest
     if message is not latest:
         frames = _fitted(message)
-        if len(frames[1]) > SMALL_BODY:
+        if len(frames[1]) > LARGE_BODY:
             _latest = message, frames
     return frames.copy()
 
@@ -146,11 +132,7 @@ def _refusal(frames: list[bytes]) -> ProtocolError | None:
 
 def _encoded(message: Message) -> list[bytes]:
     try:
-        try:
-            body = _encode_body(message)
-        except UnicodeEncodeError:
-            fields = msgspec.to_builtins(message)
-            body = msgpack.packb(fields, unicode_errors=_unicode_errors(type(message)))
+        body = msgpack.packb(msgspec.to_builtins(message), unicode_errors=_unicode_errors(type(message)))
     except (OverflowError, TypeError, UnicodeError) as error:
         raise UnsendableError(f"{type(message).__name__} contains a value that can't be serialized: {error}") from None
     return [_HEADERS[message.type_id], body]
@@ -160,32 +142,22 @@ def _unicode_errors(kind: type[Message]) -> str:
     return "surrogateescape" if kind.verbatim else "replace"
 
 
-def decode(frames: Sequence[bytes]) -> Message:
-    """The message in these frames (without ZeroMQ's routing id).
+def decode(frames: Sequence[bytes], release: str = "") -> Message:
+    """The message in these frames (without ZeroMQ's routing id), whose sender has named this ``release``, if any.
 
     Raises:
-        ProtocolError: the frames are not a message.
+        ProtocolError: the frames are not a message of this release.
     """
     if len(frames) != 2:
         raise ProtocolError(Reason.FRAME_COUNT, f"a message has 2 frames, this one has {len(frames)}")
     header, body = frames
-    decoder = _decoders[header]
-    if decoder is not None and len(body) <= SMALL_BODY:
-        try:
-            return decoder.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            pass  # the slow path finds the error, or accepts surrogate escapes
     if len(header) != 4 or header[:2] != MAGIC:
         raise ProtocolError(Reason.HEADER, "the header is not that of a Seamark message")
-    if header[2] != VERSION:
-        raise ProtocolError(
-            Reason.VERSION,
-            f"the peer speaks protocol version {header[2]}, this side speaks {VERSION}: upgrade the older one",
-        )
+    if header[2] != VERSION or release not in ("", releases.VERSION):
+        raise OtherReleaseError(release)
     kind = TYPES.get(header[3])
     if kind is None:
-        sentence = f"Seamark {releases.VERSION} knows no message of type {header[3]}: upgrade it"
-        raise ProtocolError(Reason.UNKNOWN_TYPE, sentence, _request_in(body))
+        raise ProtocolError(Reason.UNKNOWN_TYPE, f"Seamark {releases.VERSION} has no message of type {header[3]}")
     if len(body) > MAX_BODY:
         raise ProtocolError(Reason.TOO_LARGE, f"{kind.__name__}: body of {len(body)} bytes, {MAX_BODY} are allowed")
     try:
@@ -193,33 +165,34 @@ def decode(frames: Sequence[bytes]) -> Message:
             body,
             raw=False,
             unicode_errors=_unicode_errors(kind),
-            strict_map_key=True,
+            strict_map_key=False,
             max_array_len=MAX_ITEMS,
             max_map_len=MAX_ITEMS,
             max_str_len=MAX_BODY,
-            max_bin_len=MAX_BODY,  # no message has bytes, but a field of a newer release may
+            max_bin_len=0,
             max_ext_len=0,
         )
-    except (ValueError, RecursionError, msgpack.UnpackException) as error:
+    except (TypeError, ValueError, RecursionError, msgpack.UnpackException) as error:
         raise ProtocolError(Reason.MSGPACK, f"{kind.__name__}: not msgpack within the limits ({error})") from None
     try:
         return msgspec.convert(fields, type=kind)
     except msgspec.ValidationError as error:
-        raise ProtocolError(Reason.FIELDS, f"{kind.__name__}: {error}", _request_in(body)) from None
+        raise ProtocolError(Reason.FIELDS, f"{kind.__name__}: {error}", _request_in(fields)) from None
 
 
-class _Numbered(msgspec.Struct):
-    """The field that all requests have."""
-
-    request: Count = 0
-
-
-_decode_number = msgspec.msgpack.Decoder(_Numbered).decode
-
-
-def _request_in(body: bytes) -> int:
+def _request_in(fields: object) -> int:
     """The number of a request whose other fields can't be read."""
-    try:
-        return _decode_number(body).request if len(body) <= SMALL_BODY else 0
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return 0
+    request = fields.get("request") if isinstance(fields, dict) else None
+    return request if type(request) is int and 0 <= request <= 2**53 else 0
+
+
+def refusal_of(frames: Sequence[bytes], error: ProtocolError) -> list[bytes] | None:
+    """Returns a daemon's answer to frames that it can't decode, or None if they are not known to be a request."""
+    if isinstance(error, OtherReleaseError):
+        reason = str(releases.mismatch(releases.VERSION, error.release))
+        _, body = encode(Refused(0, "BAD_REQUEST", reason))
+        # With the peer's own version in the header, it reads the answer.
+        return [frames[0][:3] + bytes((Refused.type_id,)), body]
+    if error.request:
+        return encode(Refused(error.request, "BAD_REQUEST", str(error)))
+    return None

@@ -15,11 +15,9 @@ from typing import NamedTuple
 from seamark._base.environment import SECURITY_KEYS
 from seamark._base.hostnames import is_loopback
 from seamark._protocol.default_addresses import (
-    SESSION_DIRECTORIES,
     SOCKETS,
     chosen_run_directory,
     claim,
-    default_state_directory,
     directory_of_sockets,
     listens,
     own_addresses,
@@ -32,14 +30,6 @@ from seamark._protocol.sockets import encrypted
 
 LOCATION = (*SOCKETS, "security.keys", "security.group", "paths.run", "paths.state")
 """The settings that decide where a cluster is and who may connect. All are text, and empty by default."""
-TCP_OF_0_1_0 = {
-    "lighthouse.address": "tcp://127.0.0.1:29710",
-    "lighthouse.events": "tcp://127.0.0.1:29711",
-    "coordinator.address": "tcp://127.0.0.1:29712",
-}
-"""The default addresses of release 0.1.0."""
-SOCKETS_VARIABLE = "SEAMARK_SOCKETS"
-"""Environment variable that ``seamark up`` sets to ``private`` for the daemons. Release 0.1.0 did not set it."""
 
 
 class Lighthouse(NamedTuple):
@@ -116,11 +106,10 @@ def _local_cluster(location: Mapping[str, str], environ: Mapping[str, str]) -> d
     run = Path(location["paths.run"] or chosen_run_directory(environ, os.geteuid()))
     claim(run)
     claim(directory_of_sockets(run))
-    addresses = default_addresses(run, environ)
+    addresses = own_addresses(run)
     if started_by_up(environ):
         return addresses
-    state = Path(location["paths.state"]) if location["paths.state"] else default_state_directory(environ, os.geteuid())
-    running = environment_of_running(run, state)
+    running = environment_of_running(run)
     if running is None:
         return addresses
     try:
@@ -156,27 +145,20 @@ def connectable(address: str) -> str:
     return address
 
 
-def default_addresses(run: Path, environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the addresses that a daemon or command uses if none are configured, keyed by setting name."""
-    if started_by_up(environ) and SOCKETS_VARIABLE not in environ:
-        return dict(TCP_OF_0_1_0)
-    return own_addresses(run)
-
-
 def started_by_up(environ: Mapping[str, str]) -> bool:
     """Whether this is the environment of a daemon that `seamark up` started."""
     return "SUPERVISOR_ENABLED" in environ and bool(environ.get("SEAMARK_RUN"))
 
 
-def environment_of_running(run: Path, state: Path | None) -> dict[str, str] | None:
+def environment_of_running(run: Path) -> dict[str, str] | None:
     """Returns the environment of this user's running daemons, or None if they use private sockets or are stopped."""
     if all(listens(directory_of_sockets(run) / name) for name in SOCKETS.values()):
         return None
-    found = next(supervisord_of(run, state), None)
+    found = next(supervisord_of(run), None)
     return None if found is None else {**found[1], "SUPERVISOR_ENABLED": "1"}
 
 
-def supervisord_of(run: Path, state: Path | None) -> Iterator[tuple[int, dict[str, str]]]:
+def supervisord_of(run: Path) -> Iterator[tuple[int, dict[str, str]]]:
     """The process id and environment of each supervisord that ``seamark up`` started for a cluster."""
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
@@ -188,18 +170,8 @@ def supervisord_of(run: Path, state: Path | None) -> Iterator[tuple[int, dict[st
         except OSError:  # it has just ended
             continue
         environ = {name: value for name, _, value in pairs if name}
-        if is_of_suite(environ, run, state) and has_directory(int(entry.name), Path(environ["SEAMARK_RUN"])):
+        if Path(environ.get("SEAMARK_RUN", "/")) == run and has_directory(int(entry.name), run):
             yield int(entry.name), environ
-
-
-def is_of_suite(environ: Mapping[str, str], run: Path, state: Path | None) -> bool:
-    """Whether a supervisord with this environment belongs to the cluster with these directories.
-
-    Release 0.1.0 had its sockets in the directory of the user's session, if there was one.
-    """
-    its_run = Path(environ.get("SEAMARK_RUN", "/"))
-    in_session = its_run.is_relative_to(SESSION_DIRECTORIES) and environ.get("SEAMARK_STATE") == str(state)
-    return its_run == run or in_session
 
 
 def held_by_others(port: int, tables: tuple[Path, ...] = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))) -> bool:

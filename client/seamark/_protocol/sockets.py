@@ -190,7 +190,7 @@ def receive_with_frame(socket: zmq.Socket[Any], *, routed: bool = False) -> tupl
 
 
 def release_of(frame: zmq.Frame) -> str:
-    """The release of the sender; empty for release 0.1.0."""
+    """The release of the sender; empty if it names none, such as a client in another language."""
     return _property(frame, PROPERTY)
 
 

@@ -7,16 +7,17 @@ import math
 import os
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 
 import zmq
 from msgspec.structs import replace
 
-from seamark._protocol.codec import ProtocolError, UnsendableError, decode, encode
+from seamark._protocol.codec import ProtocolError, UnsendableError, decode, encode, refusal_of
 from seamark._protocol.interfaces import bracketed
 from seamark._protocol.keys import Key
 from seamark._protocol.messages import Message, Refused
-from seamark._protocol.sockets import bind, check_address, connect, make_socket, receive_signed
+from seamark._protocol.sockets import bind, check_address, connect, make_socket, receive_signed, release_of
 from seamark._replicas.access import AccessCheck
 from seamark._replicas.manager_rules import Effect, ManagerCore, ManagerSettings, Reconnect, ToLighthouse, ToRank
 
@@ -114,11 +115,13 @@ class ManagerThread:
                 frames = received.frames
                 route = frames.pop(0) if source is self._listener else b""
                 try:
-                    message = decode(frames)
+                    message = decode(frames, release_of(received.last))
                 except ProtocolError as error:
                     log.warning("dropped a frame: %s", error)
-                    if source is self._listener and error.request:
-                        self._send(self._listener, [route], Refused(error.request, "BAD_REQUEST", str(error)))
+                    answer = refusal_of(frames, error) if source is self._listener else None
+                    if answer is not None:
+                        with suppress(zmq.ZMQError):
+                            self._listener.send_multipart([route, *answer], zmq.NOBLOCK)
                     continue
                 if source is self._listener and self._access is not None:
                     refused = self._access.refusal(received, message)

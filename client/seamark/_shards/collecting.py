@@ -110,9 +110,6 @@ class Collector:
             self._file.close()
 
     def _of(self, shard: Shard) -> Iterator[ResultBatch]:
-        if not shard.resumed_from:
-            # A coordinator of release 0.1.0 does not say which lease has the results of the shard's beginning.
-            shard.progress = shard.samples_done = 0
         batches = list(shard.batches(self._batch_size))
         begin, length = shard.samples_done, shard.stop - shard.start
         if not batches:

@@ -204,9 +204,9 @@ class Shards:
                 most=max(1, most),
                 others=[CompletedShard(shard.number, shard.lease_id, text) for shard, text in others],
             )
-            # A coordinator of release 0.1.0 reads only the first, and leases the next held one again.
-            heard, self._done = self._done[: 1 + answer.heard], self._done[1 + answer.heard :]
-            for shard, _ in heard:
+            completed = self._done[: 1 + len(others)]
+            del self._done[: len(completed)]
+            for shard, _ in completed:
                 self._accepted(shard, replace(answer, kind="stale") if shard.lease_id in answer.ended else answer)
             self.finished = self.finished or answer.kind == "done"
             leased = self._shards(answer)

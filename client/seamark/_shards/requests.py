@@ -171,7 +171,7 @@ class Line:
         return None
 
     def _send(self, message: Message) -> None:
-        if not self._agent.send(message.for_first_release() if self._agent.is_first_release else message):
+        if not self._agent.send(message):
             log.debug("the agent is not reading its messages: the request will be sent again")
 
     def close(self, linger_ms: int = 0) -> None:

@@ -10,19 +10,15 @@ from pathlib import Path
 import click
 
 from seamark._base.shell import seamark_command
-from seamark._protocol.legacy import FIRST, takes_new_fields
 from seamark._protocol.messages import (
     INTERRUPTED_BY_USER,
     RANKS,
     REPLICAS,
     Acknowledged,
-    CoordinatorStatus,
     DrainNode,
     ForgetNode,
     InjectFailure,
     JobStatus,
-    LighthouseStatus,
-    StatusRequest,
     StopJob,
 )
 from seamarkd.cli.options import config_option
@@ -31,7 +27,7 @@ from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ANSWER_TIMEOUT, REPEAT_INTERVAL, DaemonClient, ask_coordinator
-from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
+from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.standalone_jobs import running_coordinator
 
 
@@ -55,8 +51,7 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
         with DaemonClient(address) as coordinator:
             status = coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
     else:
-        # Release 0.1.0 would refuse the code.
-        status = ask_coordinator(config, partial(request, code=""), JobStatus)
+        status = ask_coordinator(config, request, JobStatus)
     click.echo(f"job {job}: {status.state.lower()}")
     return 0
 
@@ -175,15 +170,10 @@ def forget(nodes: tuple[str, ...], config: Path | None) -> int:
 
 def _forget_in_coordinator(settings: Settings, node: str) -> None:
     with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
-        coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
-        if not takes_new_fields(coordinator.release):
-            raise CommandError(f"the coordinator has release {FIRST}, which does not remember lost nodes: upgrade it")
         coordinator.ask(partial(ForgetNode, node=node), Acknowledged, ANSWER_TIMEOUT)
 
 
 def _forget_in_lighthouse(settings: Settings, node: str) -> None:
     """Removes a node from the lighthouse, which keeps silent nodes when its own network may have failed."""
     with DaemonClient(connectable(settings.lighthouse.address), settings.key("operator")) as lighthouse:
-        lighthouse.ask(StatusRequest, LighthouseStatus, ANSWER_TIMEOUT)
-        if takes_new_fields(lighthouse.release):
-            lighthouse.ask(partial(ForgetNode, node=node), Acknowledged, ANSWER_TIMEOUT)
+        lighthouse.ask(partial(ForgetNode, node=node), Acknowledged, ANSWER_TIMEOUT)

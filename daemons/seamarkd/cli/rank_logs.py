@@ -138,9 +138,8 @@ class RankLogs:
         is_due = last or time.monotonic() >= self._ask_at
         return self._update(self._list(ANSWER_TIMEOUT if last else FOLLOW_TIMEOUT, newest=True) if is_due else [])
 
-    def skip_existing(self, *, ask_nodes: bool) -> None:
-        """Skips what the logs have now. ``ask_nodes``: the coordinator is new enough to ask other hosts for logs."""
-        self._connect = self._connect if ask_nodes else None
+    def skip_existing(self) -> None:
+        """Skips what the logs have now."""
         for log in self.find_all(FOLLOW_TIMEOUT):
             log.skip()
 

@@ -51,7 +51,7 @@ def from_stored(incident: Incident, outcome: str) -> Incident:
 
 
 def _without_needless_code(cause: Cause) -> Cause:
-    plain = cause.for_first_release()
+    plain = replace(cause, code="", is_own=False)
     return plain if coded_cause(plain) == cause else cause
 
 

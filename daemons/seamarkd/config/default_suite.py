@@ -6,7 +6,9 @@ from pathlib import Path
 
 from seamark._protocol.default_addresses import SOCKETS, directory_of_sockets, listens, own_addresses
 from seamark._protocol.interfaces import each_address
-from seamark._protocol.own_cluster import TCP_OF_0_1_0
+
+DEFAULT_NAME = "tcp://127.0.0.1:29712"
+"""The name of a default cluster. The stored records of its agents are in a directory named by a hash of this string."""
 
 
 def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:
@@ -24,11 +26,11 @@ def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:
 def lasting_name(coordinator: str, run: Path) -> str:
     """The name of a cluster in an agent's records: the address of its first head.
 
-    It does not change when a default cluster moves from TCP to sockets, or when a cluster gets another head.
+    It does not change when the run directory of a default cluster moves, or when a cluster gets another head.
     """
     coordinator = each_address(coordinator)[0]
     default = own_addresses(run)["coordinator.address"]
-    return TCP_OF_0_1_0["coordinator.address"] if coordinator == default else coordinator
+    return DEFAULT_NAME if coordinator == default else coordinator
 
 
 def has_no_suite(coordinator: str, run: Path) -> bool:

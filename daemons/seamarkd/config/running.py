@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from seamark._base.passwords import without_passwords
-from seamark._protocol.default_addresses import chosen_run_directory, default_state_directory
+from seamark._protocol.default_addresses import chosen_run_directory
 from seamark._protocol.interfaces import PEER
 from seamark._protocol.own_cluster import LOCATION, connectable, supervisord_of
 from seamark._protocol.setting_sources import host_file, named_file, variable_of
@@ -47,8 +47,7 @@ def settings_at_restart(settings: Settings, *, as_saved: bool = False) -> Settin
     when ``seamark up --save`` copied it, so that later edits show.
     """
     run = Path(settings.paths.run or chosen_run_directory(os.environ, os.geteuid()))
-    state = Path(settings.paths.state) if settings.paths.state else default_state_directory(os.environ, os.geteuid())
-    found = next(supervisord_of(run, state), None)
+    found = next(supervisord_of(run), None)
     if found is None:
         return None
     _, environ = found

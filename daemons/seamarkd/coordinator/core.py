@@ -15,7 +15,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from seamark._protocol import legacy
 from seamark._protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -219,7 +218,6 @@ class Coordinator:
 
         ``guest`` is the guest user of a shared cluster who sent it, or empty for the cluster's owner.
         """
-        message = legacy.in_present_form(message)
         effects = self._handle(now, route, message, guest)
         return [*effects, *self._follow_up(now, message)]
 

@@ -41,19 +41,16 @@ class DatabaseQueries:
         self._database = database
         self._disk = disk
         self._send = send
-        self.waiting: dict[tuple[bytes, str, bool], tuple[Query, bool]] = {}
-        """Each client's latest query, and whether the client runs release 0.1.0.
-
-        Report queries have a separate entry.
-        """
+        self.waiting: dict[tuple[bytes, str, bool], Query] = {}
+        """Each client's latest query. Report queries have a separate entry."""
         self._running = False
 
-    def add(self, route: bytes, query: Query, *, first_release: bool = False) -> None:
-        """Adds a query of a client, which may have release 0.1.0. It replaces an earlier one of the same client."""
+    def add(self, route: bytes, query: Query) -> None:
+        """Adds a query of a client. It replaces an earlier one of the same client."""
         client = (route, getattr(query, "consumer", ""), isinstance(query, ReportRequest))
         self.waiting.pop(client, None)
         if len(self.waiting) < MAX_WAITING:
-            self.waiting[client] = query, first_release
+            self.waiting[client] = query
 
     async def run(self) -> None:
         """Answers all queries, unless another call does so already."""
@@ -63,7 +60,7 @@ class DatabaseQueries:
         try:
             while self.waiting:
                 client = next(iter(self.waiting))
-                query, first_release = self.waiting.pop(client)
+                query = self.waiting.pop(client)
                 try:
                     answer = await asyncio.get_running_loop().run_in_executor(self._disk, self._answer, query)
                 except (DatabaseFileError, sqlite3.Error) as error:
@@ -72,7 +69,7 @@ class DatabaseQueries:
                         continue
                     log.warning("a query about job %s has no answer: %s", query.job, error)
                     continue  # the client repeats it
-                self._send(answer.for_first_release() if first_release else answer, client[0])
+                self._send(answer, client[0])
         finally:
             self._running = False
 

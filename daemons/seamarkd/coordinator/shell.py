@@ -26,13 +26,11 @@ from msgspec.structs import replace
 from seamark._base.timers import next_beat
 from seamark._protocol.authority import Refusal
 from seamark._protocol.keys import Key
-from seamark._protocol.legacy import takes_new_fields
 from seamark._protocol.messages import (
     BeatAnswer,
     Decisions,
     DecisionsRequest,
     FailureEvent,
-    FollowJob,
     ForgetNode,
     Incidents,
     ListLogs,
@@ -198,8 +196,6 @@ class CoordinatorShell:
         """Serializes saves of the accounts, so that the records of a failed save can't replace newer ones."""
         self._commits = 0
         self._closing = False
-        self._first_release_followers: deque[bytes] = deque(maxlen=1_000)
-        """Routes of recent release 0.1.0 clients that follow a job. Each repeats its request every few seconds."""
         self._notifying: dict[str, asyncio.TimerHandle] = {}
         self._notified_at = 0.0
         self._timer = self._loop.call_later(TICK, self._tick)
@@ -294,8 +290,6 @@ class CoordinatorShell:
     def _on_message(self, route: bytes, message: Message) -> None:
         if isinstance(message, StatusRequest):
             known = self.core.status(time.monotonic(), message.request)
-            if not takes_new_fields(self._requests.sender_release):
-                known = known.for_first_release()
             status = replace(
                 known,
                 software=SOFTWARE,
@@ -313,7 +307,7 @@ class CoordinatorShell:
             return
         in_memory = isinstance(message, DecisionsRequest) and self._has_shards(message.job)
         if isinstance(message, Query) and not in_memory:
-            self._queries.add(route, message, first_release=not takes_new_fields(self._requests.sender_release))
+            self._queries.add(route, message)
             self._run(self._queries.run())
             return
         if self._refused and isinstance(message, ShardRequest):
@@ -326,13 +320,6 @@ class CoordinatorShell:
         guest = self._guests.name(self._requests.sender_address) if self._guests else ""
         with self._refusing(route, message) if isinstance(message, SubmitJob) else nullcontext():
             effects = self.core.handle(time.monotonic(), route, message, guest)
-        if not takes_new_fields(self._requests.sender_release):
-            if isinstance(message, SubmitJob | FollowJob):
-                self._first_release_followers.append(route)
-            effects = [
-                _for_first_release(effect) if isinstance(effect, Send) and effect.to == route else effect
-                for effect in effects
-            ]
         if isinstance(message, ForgetNode):
             self._run(self._forget_node(route, message, effects))
         else:
@@ -573,10 +560,4 @@ class CoordinatorShell:
         if job is not None:
             current = status(job, time.monotonic())
             for route in job.followers:
-                self._requests.send(
-                    current.for_first_release() if route in self._first_release_followers else current, route
-                )
-
-
-def _for_first_release(answer: Send) -> Send:
-    return Send(answer.to, answer.message.for_first_release())
+                self._requests.send(current, route)

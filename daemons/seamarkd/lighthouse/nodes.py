@@ -61,8 +61,6 @@ class Node(Struct):
     """The node's host. Several agents may share a host, and a network failure affects them all."""
     beat_interval: float
     patience: Patience
-    answers_probes: bool
-    """Whether the agent supports ``ProbeNodes``. Release 0.1.0, which reports no software version, does not."""
     question: int = 0
     """The request id of the last ``ProbeNodes`` that asked other nodes to probe this node."""
     suspected_at: float | None = None
@@ -131,7 +129,6 @@ class NodeWatch:
             host=host,
             beat_interval=interval,
             patience=patience(interval, self._shortest_interval),
-            answers_probes=bool(hello.software),
         )
         self._count(node, 1)
         if hello.draining:
@@ -203,7 +200,7 @@ class NodeWatch:
     def _ask_others(self, now: float, silent: list[Node]) -> list[Effect]:
         """Asks nodes on other hosts whether they reach the silent ones."""
         suite = [node for node in self.nodes.values() if not node.is_of_a_client]
-        heard = [node for node in suite if node.answers_probes and self.beats(now, node.name)]
+        heard = [node for node in suite if self.beats(now, node.name)]
         effects: list[Effect] = []
         for node in silent:
             if node.is_of_a_client:

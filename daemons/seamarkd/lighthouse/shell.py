@@ -16,14 +16,10 @@ from msgspec.structs import replace
 from seamark._base.timers import next_beat
 from seamark._protocol.authority import Refusal
 from seamark._protocol.keys import Key
-from seamark._protocol.legacy import takes_new_fields
 from seamark._protocol.messages import (
-    FailureEvent,
     Message,
     PrepareFailed,
-    QuorumEvent,
     Roster,
-    Snapshot,
     StatusRequest,
 )
 from seamark._protocol.sockets import bind, encrypted, make_socket
@@ -99,8 +95,6 @@ class LighthouseShell:
             authenticator.when_revoked(self._reconnect_subscribers)
         self._loop = asyncio.get_running_loop()
         self._closed = False
-        self._has_first_release_peer = False
-        """Whether release 0.1.0 has asked for more than the status. Each subscriber also sends requests."""
         self._coordinator = b""
         """The route of the coordinator, once it has announced a job."""
         self._extra_ticks: set[int] = set()
@@ -198,18 +192,11 @@ class LighthouseShell:
                 wall_clock=time.time(),
                 clock=time.monotonic(),
             )
-            if not takes_new_fields(self._requests.sender_release):
-                status = status.for_first_release()
             self._requests.send(status, route)
             return
-        if not self._has_first_release_peer:
-            self._has_first_release_peer = not takes_new_fields(self._requests.sender_release)
         if isinstance(message, Roster) and message.submission:
-            self._coordinator = route if takes_new_fields(self._requests.sender_release) else b""
-        effects = self.core.handle(time.monotonic(), route, message)
-        if not takes_new_fields(self._requests.sender_release):
-            effects = [_for_first_release(effect, route) for effect in effects]
-        self._perform(effects)
+            self._coordinator = route
+        self._perform(self.core.handle(time.monotonic(), route, message))
         if self._period > TICK and self.core.waits:
             self._timer.cancel()
             self._tick_in(TICK)
@@ -246,21 +233,15 @@ class LighthouseShell:
         for effect in effects:
             match effect:
                 case Send(to, message):
-                    self._requests.send(self._for_all_peers(message), to)
+                    self._requests.send(message, to)
                 case Publish(job, message):
-                    self._events.send(self._for_all_peers(message), topic(job))
+                    self._events.send(message, topic(job))
                 case Probe(node, address):
                     self._spawn(self._probe_node(node, address, self.core.nodes.nodes[node].incarnation))
                 case ProbeMember():
                     self._spawn(self._probe_member(effect))
                 case Wake(after):
                     self._tick_at(math.ceil((self._loop.time() + after) / EXTRA_TICK))
-
-    def _for_all_peers(self, message: Message) -> Message:
-        """Leaves out the codes of causes if a subscriber may refuse them. All subscribers get the same event."""
-        if self._has_first_release_peer and isinstance(message, FailureEvent | QuorumEvent | Snapshot):
-            return message.for_first_release()
-        return message
 
     def _tick_at(self, number: int) -> None:
         if number not in self._extra_ticks:
@@ -286,10 +267,3 @@ class LighthouseShell:
         result = await probe(order.address)
         now = time.monotonic()
         self._perform(self.core.member_probed(now, order.job, order.member, order.incarnation, result))
-
-
-def _for_first_release(effect: Effect, route: bytes) -> Effect:
-    """An effect without the fields that release 0.1.0 refuses, if it is a message to this route."""
-    if isinstance(effect, Send) and effect.to == route:
-        return Send(route, effect.message.for_first_release())
-    return effect

@@ -16,13 +16,12 @@ from typing import Any, Self
 
 import click
 import zmq
-from msgspec.structs import replace
 
-from seamark._protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
+from seamark._protocol.codec import OtherReleaseError, ProtocolError, UnsendableError, decode, encode
 from seamark._protocol.interfaces import each_address
 from seamark._protocol.keys import Key
-from seamark._protocol.legacy import FIRST
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
+from seamark._protocol.releases import Mismatch
 from seamark._protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
@@ -61,8 +60,6 @@ class DaemonClient:
         self._repeat_after = REPEAT_INTERVAL
         """Seconds until the last request is sent again."""
         self._requests = itertools.count(1)
-        self.release = ""
-        """The release of the daemon that sent the last message; empty for release 0.1.0."""
         self._printed: set[str] = set()
 
     def __enter__(self) -> Self:
@@ -129,7 +126,7 @@ class DaemonClient:
     def _read(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
         """Receives and decodes one message, or returns None if none arrives.
 
-        Raises ProtocolError for an undecodable message. Unknown message types, as sent by newer releases, are ignored.
+        Raises ProtocolError for an undecodable message.
         """
         if self._socket not in zmq.select([self._socket, *others], [], [], max(0.0, timeout))[0]:
             return None
@@ -137,13 +134,7 @@ class DaemonClient:
         if received is None:
             return None
         frames, last = received
-        self.release = release_of(last)
-        try:
-            return decode(frames)
-        except ProtocolError as error:
-            if error.reason is Reason.UNKNOWN_TYPE:
-                return None
-            raise
+        return decode(frames, release_of(last))
 
     def ask[T: Message](self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
         """Sends a request and waits for the answer. It repeats the request, so that a daemon may restart meanwhile.
@@ -210,21 +201,14 @@ def ask_one[Status: (CoordinatorStatus, LighthouseStatus)](
     """The status of the daemon at an address, or the reason why there is none after ``timeout`` seconds."""
     with DaemonClient(connectable(address), key) as daemon:
         try:
-            return with_real_version(daemon.ask(StatusRequest, answer, timeout), daemon.release)
+            return daemon.ask(StatusRequest, answer, timeout)
         except UnreachableError:
             advice = f": {how_to_start(address)}" if on_loopback(connectable(address)) else ""
             return f"no answer at {address} within {timeout:g} s{daemon.silence_hint or advice}"
+        except OtherReleaseError as error:
+            return Mismatch(error)
         except (RefusedError, ProtocolError) as error:
             return f"{address}: {error}"
-
-
-def with_real_version[Status: (CoordinatorStatus, LighthouseStatus)](status: Status, release: str) -> Status:
-    """Returns ``status`` with the version that the daemon actually runs. ``release`` comes from its connection.
-
-    A 0.1.0 daemon reads its version from disk when first queried, so after an upgrade it reports the new version. It is
-    recognizable as the only release that announces no release when it accepts a connection.
-    """
-    return status if release else replace(status, software=f"seamark {FIRST}")
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import zmq
 
 from seamark._protocol.codec import ProtocolError, decode
 from seamark._protocol.messages import LighthouseStatus, Snapshot, SnapshotRequest, StatusRequest
-from seamark._protocol.sockets import connect, make_socket
+from seamark._protocol.sockets import connect, make_socket, release_of
 from seamark._protocol.topics import topics
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
@@ -69,13 +69,13 @@ class EventFeed:
     def clock_offset(self) -> float | None:
         """Returns Unix time minus the lighthouse's event clock.
 
-        Returns None if the lighthouse is on another host and either runs release 0.1.0 or does not respond.
+        Returns None if the lighthouse is on another host and does not respond.
         """
         try:
             answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, STATUS_TIMEOUT)
         except UnreachableError:
             answer = None
-        if answer is not None and answer.clock >= 0:
+        if answer is not None:
             return answer.wall_clock - answer.clock
         return time.time() - time.monotonic() if on_this_host(self._address) else None
 
@@ -83,8 +83,9 @@ class EventFeed:
         """The next message of the subscription; None after ``timeout`` seconds, or if it can't be read."""
         if not self.socket.poll(max(0, int(timeout * 1_000))):
             return None
+        topic, *frames = self.socket.recv_multipart(copy=False)
         try:
-            return decode(self.socket.recv_multipart()[1:])
+            return decode([frame.bytes for frame in frames], release_of(topic))
         except ProtocolError as error:
             click.echo(f"seamark: {error}", err=True)
             return None

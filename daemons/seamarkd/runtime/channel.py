@@ -18,9 +18,18 @@ from typing import Any
 import zmq
 
 from seamark._protocol.authority import Refusal
-from seamark._protocol.codec import SMALL_BODY, ProtocolError, Reason, UnsendableError, decode, encode
+from seamark._protocol.codec import (
+    LARGE_BODY,
+    OtherReleaseError,
+    ProtocolError,
+    UnsendableError,
+    decode,
+    encode,
+    refusal_of,
+)
 from seamark._protocol.interfaces import each_address
 from seamark._protocol.messages import Message, Refused
+from seamark._protocol.releases import VERSION, Mismatch, mismatch
 from seamark._protocol.sockets import address_of, receive_signed, receive_with_frame, release_of
 from seamarkd.runtime.leading_head import LeadingHead
 from seamarkd.runtime.logs import Sparing
@@ -90,6 +99,8 @@ class Channel:
         """Messages that were invalid or could not be sent, by reason."""
         self.refused = Tally()
         """Messages that their sender may not send, by reason."""
+        self.mismatch: Mismatch | None = None
+        """Why the last message was refused, if it came from another release."""
         self._handler = handler
         self._authority = authority
         self._expected = expected_users(server)
@@ -114,11 +125,6 @@ class Channel:
             self._fd = int(socket.getsockopt(zmq.FD))
             self._loop.add_reader(self._fd, self._drain)
             self._schedule()
-
-    @property
-    def sender_release(self) -> str:
-        """The release of the current message's sender; empty for release 0.1.0."""
-        return release_of(self._frame) if self._frame is not None else ""
 
     @property
     def sender_address(self) -> str:
@@ -153,7 +159,7 @@ class Channel:
             for frame in frames[:-1]:
                 self.socket.send(frame, _MORE)
             # Without a copy, the queues of a thousand peers share the bytes of a large message.
-            self.socket.send(frames[-1], _NOBLOCK, len(frames[-1]) <= SMALL_BODY)
+            self.socket.send(frames[-1], _NOBLOCK, len(frames[-1]) <= LARGE_BODY)
         except zmq.ZMQError as error:
             self.dropped[f"send:{error.strerror}"] += 1
             return False
@@ -245,10 +251,11 @@ class Channel:
                 self._drop_stranger(address)
                 continue
             try:
-                message = decode(frames)
+                message = decode(frames, release_of(self._frame))
             except ProtocolError as error:
-                self._drop(prefix, address, error)
+                self._drop(prefix, address, frames, error)
                 continue
+            self.mismatch = None
             if self._authority is not None:
                 refused = self._authority(user or address, message)
                 if refused is not None:
@@ -269,14 +276,17 @@ class Channel:
                 raise
         return DRAIN_LIMIT
 
-    def _drop(self, peer: bytes, address: str, error: ProtocolError) -> None:
+    def _drop(self, peer: bytes, address: str, frames: list[bytes], error: ProtocolError) -> None:
         self.dropped[error.reason] += 1
-        # A peer of another release may send messages that this one can't read. If it waits for an answer, it gets this
-        # one.
-        if self._answers and (error.reason is Reason.VERSION or error.request):
-            self.send(Refused(request=error.request, code="BAD_REQUEST", reason=str(error)), peer)
+        why = str(error)
+        if isinstance(error, OtherReleaseError):
+            why = mismatch(VERSION, error.release) if self._answers else why
+            self.mismatch = Mismatch(why)
+        answer = refusal_of(frames, error) if self._answers else None
+        if answer is not None:
+            self.forward([peer, *answer])
         if self._logged.due(peer):
-            log.warning("dropped a frame of peer %r%s: %s (reason %s)", peer[:32], _at(address), error, error.reason)
+            log.warning("dropped a frame of peer %r%s: %s (reason %s)", peer[:32], _at(address), why, error.reason)
 
     def _drop_stranger(self, address: str) -> None:
         self.dropped["other_user"] += 1

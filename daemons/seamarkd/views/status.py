@@ -10,11 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal, NamedTuple
 
-from msgspec.structs import replace
-
 from seamark._base.shortening import without_whole_list
 from seamark._protocol.codec import Reason
-from seamark._protocol.legacy import FIRST
 from seamark._protocol.messages import (
     IS_QUEUED,
     IS_RUNNING,
@@ -34,6 +31,7 @@ from seamark._protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
+from seamark._protocol.releases import Mismatch
 from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import ENDED, first_line, workers_called
 from seamarkd.common.older_releases import coded_status
@@ -289,9 +287,11 @@ def assess(
 
 def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mapping[str, float]) -> None:
     """Reports the messages that a daemon rejected: as a warning if the last was recent, otherwise as a remark."""
-    invalid = {reason: count for reason, count in counts.items() if reason in set(Reason)}
+    outdated = {reason: count for reason, count in counts.items() if reason == Reason.VERSION}
+    invalid = {reason: count for reason, count in counts.items() if reason in set(Reason) - {Reason.VERSION}}
     refused = {reason: count for reason, count in counts.items() if reason in REFUSALS}
     for found, sentence in (
+        (outdated, "{} refused another release of Seamark, the last time {} ago: {}; its log names the release"),
         (invalid, "{} dropped invalid messages, the last one {} ago: {}"),
         (refused, "{} refused peers, the last one {} ago: {}; its log names them"),
     ):
@@ -302,6 +302,9 @@ def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mappi
 
 
 def _daemon(report: Report, role: str, answer: CoordinatorStatus | LighthouseStatus | str) -> DaemonRow:
+    if isinstance(answer, Mismatch):
+        report.add("problem", f"the {role}: {answer}")
+        return DaemonRow(role, "other release", answer, bad=True)
     if isinstance(answer, str):
         report.add("problem", f"the {role} is unreachable: {answer}")
         return DaemonRow(role, "unreachable", answer, bad=True)
@@ -328,27 +331,16 @@ def _heads(report: Report, heads: Sequence[HeadStatus]) -> None:
 
 
 def version_of(software: str) -> str:
-    """A daemon's version and revision. Release 0.1.0 sends no revision, and its agents send nothing."""
-    return f"{FIRST} or older" if software in ("", f"seamark {FIRST}") else software.removeprefix("seamark ")
+    """A daemon's version and revision."""
+    return software.removeprefix("seamark ")
 
 
 def _other_versions(coordinator: CoordinatorStatus | str) -> dict[str, str]:
-    """Maps nodes to agent versions that differ from the coordinator's. A 0.1.0 coordinator reports none."""
-    if isinstance(coordinator, str) or coordinator.software == f"seamark {FIRST}":
+    """Maps nodes to the versions of agents that were installed from another commit than the coordinator."""
+    if isinstance(coordinator, str):
         return {}
     others = [node for node in coordinator.nodes if node.software != coordinator.software]
     return {node.node: version_of(node.software) for node in others}
-
-
-def _release_mismatch(coordinator: CoordinatorStatus | str, agent: str) -> str:
-    """Returns an upgrade hint if the version ``agent`` belongs to a different release than the coordinator.
-
-    Such an agent may be unable to reach the lighthouse. Returns an empty string if there is no known mismatch.
-    """
-    if isinstance(coordinator, str) or not agent:
-        return ""
-    release, here = agent.partition(" (")[0], version_of(coordinator.software).partition(" (")[0]
-    return f": its agent is version {release}, the coordinator {here}: upgrade the older one" if release != here else ""
 
 
 def _nodes(report: Report, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> None:
@@ -367,8 +359,7 @@ def _nodes(report: Report, coordinator: CoordinatorStatus | str, lighthouse: Lig
             # Its agent has probably ended. That is expected of a node that drains, so it is no problem.
             state, health = f"drains: {node.draining}", "warn"
         else:
-            why = _release_mismatch(coordinator, version)
-            report.add("problem", f"node {name} sends no heartbeat to the lighthouse{why}")
+            report.add("problem", f"node {name} sends no heartbeat to the lighthouse")
             state, health = "no heartbeat", "bad"
         slots = f"{node.used}/{node.slots}" if node else "?"
         report.nodes.append(
@@ -433,7 +424,7 @@ def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:
 
 def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> None:
     """Adds the jobs and their ranks. ``waiting`` says what the quorum of each job waits for."""
-    active = [with_slowness(coded_status(job), coordinator) for job in coordinator.jobs if job.state not in ENDED]
+    active = [coded_status(job) for job in coordinator.jobs if job.state not in ENDED]
     ended = _ended_jobs(coordinator)
     report.more_ended = max(0, len(ended) - ENDED_SHOWN)
     for job in [*active, *map(coded_status, ended[-ENDED_SHOWN:])]:
@@ -470,11 +461,6 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
         members = sorted(coordinator.members.get(job.job, []), key=partial(worst_first, finished, awaited))
         report.members[job.job] = [rank_row(member, finished, awaited) for member in members[:MEMBERS_SHOWN]]
         report.more_members[job.job] = max(0, len(members) - MEMBERS_SHOWN)
-
-
-def with_slowness(job: JobStatus, coordinator: CoordinatorStatus) -> JobStatus:
-    """Returns ``job`` with ``slowness`` filled in from its details, the only place where release 0.3.0 reports it."""
-    return replace(job, slowness=coordinator.details.get(job.job, JobDetails()).slowness or job.slowness)
 
 
 def _ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:

@@ -14,7 +14,7 @@ from seamark._protocol.keys import Key
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
 from seamark._protocol.sockets import connect, make_socket
 from seamarkd.config.addresses import connectable
-from seamarkd.remote.client import REPEAT_INTERVAL, with_real_version
+from seamarkd.remote.client import REPEAT_INTERVAL
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel
 
@@ -32,8 +32,6 @@ class DaemonLink:
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
         self._is_closed = False
-        self._release = ""
-        """The release of the daemon that sent the last message; empty for release 0.1.0."""
 
     def close(self) -> None:
         """Closes the connection. Requests that are under way get no answer."""
@@ -71,12 +69,11 @@ class DaemonLink:
     ) -> Status | str:
         """The status of the daemon, or the reason why there is none."""
         try:
-            return with_real_version(await self.ask(StatusRequest, answer, timeout), self._release)
+            return await self.ask(StatusRequest, answer, timeout)
         except (RefusedError, UnreachableError, ProtocolError) as error:
-            return str(error)
+            return self._channel.mismatch or str(error)
 
     def _received(self, _: bytes, message: Message) -> None:
-        self._release = self._channel.sender_release
         future = self._waiting.get(getattr(message, "request", 0))
         if future is not None and not future.done():
             future.set_result(message)

@@ -131,7 +131,9 @@ def test_trainings_side_by_side_are_named_and_run_as_without_the_flag(tmp_path: 
 
 
 def test_a_hang_of_a_launched_rank_is_found_and_its_log_says_where(tmp_path: Path) -> None:
-    in_shell(tmp_path, f"{ALONE} only hang; true", "--env", "SEAMARK_IDLE_TIMEOUT=3")
+    in_shell(
+        tmp_path, f"{ALONE} only hang; true", "--env", "SEAMARK_DEADLOCK_TIMEOUT=3", "--env", "SEAMARK_WAIT_TIMEOUT=3"
+    )
     assert steps_of(tmp_path, "only") == [*range(6), *range(5, 10)]
     assert "in happen" in next((tmp_path / "state").rglob("rank_0.log")).read_text()
 

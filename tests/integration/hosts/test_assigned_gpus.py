@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 import psutil
 import pytest
 
-from support.mixed_suites import Mixed, install
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite
 
@@ -111,25 +109,3 @@ def test_a_replacement_has_the_same_gpu_whatever_was_restarted(node: Suite) -> N
         replace_rank(run, 1)
         assert seen(run) == [(C,), (D,)]
         assert seen(jobs.enter_context(job(node, "after"))) == [(A, B, C, D)] * 2
-
-
-@pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this host may not have GPUs with these numbers")
-def test_a_job_of_an_older_release_keeps_its_gpus_through_an_upgrade(tmp_path: Path) -> None:
-    made = Mixed(tmp_path / "s", install(tmp_path / "release"))
-    made.env |= {VARIABLE: "1,3,0,6", "SEAMARK_AGENT_SLOTS": "4"}
-    try:
-        made.become(["lighthouse", "coordinator", "agent"])
-        # This job's Seamark is not replaced. Otherwise its first fault would restart all its processes.
-        own_seamark = ("--env", f"PYTHONPATH={made.of_release()['PYTHONPATH']}")
-        with job(made, "old", "--gpu-binding", "single", *own_seamark) as old:
-            for still_old in (["lighthouse", "coordinator"], ["lighthouse"]):
-                made.become(still_old)
-                replace_rank(old, 1)
-                assert seen(old) == [("0",), ("1",)]
-            with job(made, "new") as new:
-                assert seen(new) == [("3", "6", "1", "0")] * 2
-                rows = made.command("status", code=None, PYTHONPATH=made.of_release()["PYTHONPATH"])
-                assert "ranks of new" in rows
-        assert made.unread() == ""
-    finally:
-        made.end()

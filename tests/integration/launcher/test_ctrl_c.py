@@ -243,16 +243,6 @@ def test_a_script_that_saves_at_sigterm_gets_that_signal(tmp_path: Path) -> None
     assert "saves" in run.text.splitlines()
 
 
-def test_the_setting_brings_back_the_confirmation_and_sigterm(tmp_path: Path) -> None:
-    with terminal(tmp_path, *NO_TORCH, written(tmp_path, WAITS.format(then="")), SEAMARK_CTRL_C="terminate") as run:
-        run.see("waits")
-        run.press_ctrl_c()
-        run.see("press Ctrl-C again")
-        run.press_ctrl_c()
-        assert run.exit_code() == 130
-    assert "interrupted" not in run.text
-
-
 def test_ctrl_c_ends_a_wrapped_function_without_a_restart(tmp_path: Path) -> None:
     script = written(tmp_path, WRAPPED.format(body="time.sleep(600)"))
     with terminal(tmp_path, *TORCH, "--nproc-per-node", "2", script) as run:

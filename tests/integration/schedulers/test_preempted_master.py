@@ -9,8 +9,6 @@ import pytest
 
 from seamark._protocol.messages import ALL_RESTARTED
 from support.host_commands import IN_POD, finish, hosts_of_a_job, said
-from support.installations import Installation
-from support.released import released_wheel
 from support.spot_machines import SCRIPT, result_in, saved_steps
 from support.standalone import torchrun
 
@@ -213,28 +211,3 @@ def test_a_master_without_other_hosts_waits_for_nobody(pod):
     elastic = pod(0, "--nnodes=1:2", "--rdzv-conf=last_call_timeout=0")
     said(elastic)
     elastic.preempt()
-
-
-def test_commands_of_release_0_6_0_end_together_and_their_history_is_taken_over(pod, tmp_path):
-    old = {"prefix": Installation(tmp_path / "old", released_wheel("0.6.0")).prefix}
-    for of_master, of_other in [(old, {}), ({}, old)]:
-        master, other = pod(0, **of_master), pod(1, **of_other)
-        said(other)
-        master.preempt()
-        assert other.job.wait(30) == 143
-
-    master, other = pod(0, **old), pod(1)
-    said(other)
-    os.kill(int(re.search(r"rank 1 pid (\d+)", said(other, "rank 1 pid")[0])[1]), signal.SIGKILL)
-    other.wait(lambda: other.text.count("rank 1 pid") == 2)
-    master.close()
-    master = pod(0)
-    said(master)
-    assert "killed by SIGKILL" in master.seamark("why")
-    assert master.seamark("why").count("all processes were restarted") == 2
-
-    # An older master ignores the history that it is offered.
-    master.preempt()
-    master = pod(0, **old)
-    said(master)
-    assert finish(master, other) == [0, 0]

@@ -79,8 +79,7 @@ def check_resumed(pod):
 
 
 def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
-    """There are no periodic checkpoints, so each resume needs the memory of the hosts that are left."""
-    scheduler.env["SEAMARK_SAVE_WHILE_WAITING"] = "none"
+    """There are no periodic checkpoints, so each resume needs the snapshots of the hosts that are left."""
     pods, early = scheduler.pods, scheduler.start(2)
     early.wait(lambda: "the name master does not resolve" in early.text)
     master = scheduler.start(0)
@@ -92,7 +91,6 @@ def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
 
     scheduler.lose(1)
     check_resumed(scheduler.start(1))
-    assert not saved_steps(BUCKET)
 
     scheduler.lose(0)
     check_resumed(master := scheduler.start(0))

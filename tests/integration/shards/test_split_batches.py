@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from support.mixed_suites import install, mixed
-from support.proofs import size
 from support.standalone import Run, standalone
 
 SCRIPT = """
@@ -53,16 +51,3 @@ def test_the_other_parts_are_worked_on_and_the_first_is_not_again(tmp_path: Path
     with standalone(tmp_path, *OPTIONS, **given(tmp_path)) as run:
         assert samples(tmp_path, run) == list(range(100))
         assert [one["kind"] for one in run.why()["decisions"]] == ["oom", "transient"]
-
-
-@pytest.mark.suite
-@pytest.mark.proof
-@pytest.mark.parametrize("old", size(["coordinator"], ["coordinator", "agent"]))
-def test_with_a_daemon_of_the_first_release_the_first_part_is_done_again(old: str, tmp_path: Path) -> None:
-    with mixed(tmp_path / "s", install(tmp_path / "release"), [old]) as made:
-        run = Run(tmp_path, *OPTIONS, env=made.env, name="parts", **given(tmp_path))
-        try:
-            assert samples(tmp_path, run) == sorted([*range(100), *range(30, 34)])
-            assert made.unread() == ""
-        finally:
-            run.close()

@@ -50,7 +50,14 @@ def test_more_faults_than_max_restarts_are_survived_without_pauses_and_are_expla
 
 
 def test_hangs_are_found_and_explained_without_the_wrapper(tmp_path: Path) -> None:
-    with job(tmp_path, ["hang", "section", "stop", "hang"], "--env", "SEAMARK_IDLE_TIMEOUT=2") as run:
+    with job(
+        tmp_path,
+        ["hang", "section", "stop", "hang"],
+        "--env",
+        "SEAMARK_DEADLOCK_TIMEOUT=2",
+        "--env",
+        "SEAMARK_WAIT_TIMEOUT=2",
+    ) as run:
         hang, section, stop, again = (incident["failures"][0] for incident in run.incidents())
         missed = "all_reduce" if NAMES_GLOO_COLLECTIVES else "the collective number"
         for failure in (hang, section, again):

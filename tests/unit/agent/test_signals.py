@@ -132,15 +132,6 @@ def test_a_node_that_is_gone_is_not_waited_for() -> None:
     assert sent(there.handle(later, b"person", ORDER)) == [(b"person", JobSignalled(7, "job", "first", 2, 0))]
 
 
-def test_an_agent_that_does_not_know_signals_gets_none_until_it_is_upgraded() -> None:
-    there = coordinator()
-    there.handle(0.5, b"n0", NodeHello("n0", "i", "ipc:///a", 2))
-    assert sent(there.handle(1.0, b"person", ORDER)) == [(b"n1", ORDER)]
-    assert sent(there.handle(1.0, b"n1", JobSignalled(7, "job", "first", 2, 0, "n1"))) == []
-    there.handle(2.0, b"n0", NodeHello("n0", "i", "ipc:///a", 2, "seamark 0.2.0"))
-    assert sent(there.handle(3.0, b"person", ORDER)) == [(b"n0", ORDER)]
-
-
 def test_a_signal_for_an_unknown_job_is_refused() -> None:
     ((_, refused),) = sent(coordinator().handle(1.0, b"person", replace(ORDER, job="other")))
     assert isinstance(refused, Refused)

@@ -10,9 +10,9 @@ from seamarkd.agent.rules.effects import SaveWhileWaiting
 from support.job_specs import job_spec
 
 
-def agent(delay: str = "") -> Agent:
+def agent() -> Agent:
     core = Agent("here", lambda: "i0")
-    core.from_coordinator(0.0, PrepareJob(3, job_spec(env={"SEAMARK_SAVE_WHILE_WAITING": delay}), store=False))
+    core.from_coordinator(0.0, PrepareJob(3, job_spec(), store=False))
     return core
 
 
@@ -24,18 +24,16 @@ def orders(core: Agent, seconds: str) -> dict[int, bool]:
 
 
 @pytest.mark.parametrize(
-    ("delay", "seconds", "expected"),
+    ("seconds", "expected"),
     [
-        ("", "wwwwwwwwww", {5: True}),
-        ("", "www.....www.....", {}),
-        ("", "www..wwwww", {5: True}),
-        ("2", "wwww....wwww", {2: True, 10: True}),
-        ("none", "w" * 100, {}),
-        ("soon", "wwwwww", {5: True}),
+        ("wwwwwwwwww", {5: True}),
+        ("www.....www.....", {}),
+        ("www..wwwww", {5: True}),
+        ("wwwwww....wwwwww", {5: True, 15: True}),
     ],
 )
-def test_each_longer_wait_starts_one_save(delay: str, seconds: str, expected: dict[int, bool]) -> None:
-    assert orders(agent(delay), seconds) == expected
+def test_each_longer_wait_starts_one_save(seconds: str, expected: dict[int, bool]) -> None:
+    assert orders(agent(), seconds) == expected
 
 
 def test_ranks_that_continue_end_the_save() -> None:

@@ -22,7 +22,7 @@ from seamarkd.agent.rules.spares import ANSWER_TIMEOUT, LONGEST_STAY, time_to_st
 from seamarkd.agent.rules.state import Job
 from support.agent_bench import NOW, Bench, roster, spec, started, to_coordinator
 
-WELCOME = Welcome(1, tell_warm=True)
+WELCOME = Welcome(1)
 KEEP_WARM = KeepWarm("job", spec(), "127.0.0.1")
 
 
@@ -75,8 +75,8 @@ def test_another_job_of_the_same_name_gets_a_keeper_of_its_own() -> None:
     assert (agent.node.spec("job"), agent.spares.is_warm("job")) == (other, False)
 
 
-@pytest.mark.parametrize("order", [WarmOrder("job", "give-up"), DrainNode(1, "here", "why"), Welcome(2)])
-def test_a_warm_keeper_ends_by_order_at_a_drain_and_under_an_older_coordinator(order: WarmOrder) -> None:
+@pytest.mark.parametrize("order", [WarmOrder("job", "give-up"), DrainNode(1, "here", "why")])
+def test_a_warm_keeper_ends_by_order_and_at_a_drain(order: WarmOrder) -> None:
     agent = warm()
     assert stops(agent.from_coordinator(NOW, order))
     assert not to_coordinator(agent.stopped(NOW, "job", final=True), WorkersStopped)
@@ -114,9 +114,8 @@ def test_ranks_stay_until_they_are_told_to_move_and_have_their_whole_grace_then(
     assert not graces(agent.from_coordinator(NOW + 61.0, WarmOrder("job", "move")))
 
 
-def test_ranks_do_not_stay_for_ever_nor_without_a_coordinator_that_knows_warm_spares() -> None:
+def test_ranks_do_not_stay_for_ever_nor_without_a_coordinator() -> None:
     assert graces(draining().agent.spares.tick(NOW + LONGEST_STAY)) == [30.0, 30.0]
-    assert graces(draining().agent.from_coordinator(NOW, Welcome(2))) == [30.0, 30.0]
     assert graces(Bench().agent.from_coordinator(NOW, DrainNode(1, "here", "why"))) == [30.0, 30.0]
     agent = training().agent
     agent.spares.notice(NOW, "spot", 115.0)

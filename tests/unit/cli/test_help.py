@@ -58,5 +58,5 @@ def test_help_all_has_each_command_in_a_group_with_its_whole_sentence():
 
 
 def test_the_package_and_the_command_have_the_same_version():
-    assert re.fullmatch(r"\d+\.\d+\.\d+", seamark.__version__)
+    assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev\d+)?", seamark.__version__)
     assert printed("--version") == f"seamark, version {seamark.__version__}\n"

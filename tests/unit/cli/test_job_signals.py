@@ -1,15 +1,12 @@
-"""Which requests the signals to ``seamark run`` cause, when they are repeated, and what an older suite gets."""
+"""Which requests the signals to ``seamark run`` cause, and when they are repeated."""
 
 from __future__ import annotations
 
 import signal
-import sys
-from types import FrameType
 
 import pytest
 from msgspec.structs import replace
 
-from seamark._protocol.codec import encode
 from seamark._protocol.messages import INTERRUPTED_BY_USER, OTHER_END, JobSignalled, Message, SignalJob, StopJob
 from seamarkd.cli.run.job_signals import (
     KILL_AFTER,
@@ -17,15 +14,14 @@ from seamarkd.cli.run.job_signals import (
     REPEAT_AFTER,
     SECOND_CTRL_C_WITHIN,
     JobSignals,
-    ctrl_c_interrupts,
 )
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 INTERRUPT = StopJob(1, "job", "Ctrl-C", PREEMPTION_GRACE, preempted=True, interrupt=True, code=INTERRUPTED_BY_USER)
 
 
-def asked(signals: JobSignals, now: float, heard_at: float = 0.0, *, older: bool = False) -> list[Message]:
-    requests, notes = signals.due(now, heard_at, older=older)
+def asked(signals: JobSignals, now: float, heard_at: float = 0.0) -> list[Message]:
+    requests, notes = signals.due(now, heard_at)
     assert notes == []
     return [make(1) for make in requests]
 
@@ -42,16 +38,13 @@ def test_sigterm_leaves_time_to_save_and_a_second_one_changes_nothing() -> None:
     assert signals.stopping
 
 
-def test_a_stop_request_is_repeated_and_has_no_new_fields_for_an_older_coordinator() -> None:
+def test_a_stop_request_is_repeated() -> None:
     signals = JobSignals("job", terminal=False)
     signals.received(10.0, signal.SIGTERM)
     asked(signals, 10.0)
     (again,) = asked(signals, 10.0 + REPEAT_AFTER, heard_at=9.0)
     assert isinstance(again, StopJob)
     assert again.grace == PREEMPTION_GRACE
-    (plain,) = asked(signals, 10.0 + 2 * REPEAT_AFTER, heard_at=10.5 + REPEAT_AFTER, older=True)
-    assert plain == StopJob(1, "job", "seamark run received SIGTERM")
-    assert b"grace" not in encode(plain)[1], "an older coordinator drops a message with a field that it does not know"
 
 
 @pytest.mark.parametrize("terminal", [False, True])
@@ -91,13 +84,6 @@ def test_a_later_ctrl_c_skips_the_emergency_checkpoint_that_the_job_waits_for() 
     assert asked(signals, KILL_AFTER) == [replace(INTERRUPT, kill=True, no_save=True)]
 
 
-def test_the_setting_chooses_the_signal_of_ctrl_c() -> None:
-    values = ("", "interrupt", "terminate")
-    assert [ctrl_c_interrupts({"SEAMARK_CTRL_C": value}) for value in values] == [True, True, False]
-    with pytest.raises(ValueError, match="SEAMARK_CTRL_C=twice is not valid: set it to interrupt or terminate"):
-        ctrl_c_interrupts({"SEAMARK_CTRL_C": "twice"})
-
-
 def signal_in(messages: list[Message]) -> SignalJob:
     (message,) = messages
     assert isinstance(message, SignalJob)
@@ -127,17 +113,7 @@ def test_each_signal_gets_its_own_request() -> None:
     assert signal_in(asked(signals, 1.1)) not in both
 
 
-def test_a_coordinator_that_knows_no_signals_is_sent_none() -> None:
-    signals = JobSignals("job", terminal=False)
-    signals.received(0.0, signal.SIGUSR1)
-    assert signals.due(0.0, 0.0, older=True) == (
-        [],
-        ["SIGUSR1 was given to no rank: the coordinator is older than this seamark run"],
-    )
-    assert signals.due(10.0, 9.0, older=True) == ([], [])
-
-
-def test_an_agent_that_is_too_old_is_named_and_a_coordinator_that_is_away_is_waited_for() -> None:
+def test_an_agent_that_does_not_answer_is_named_and_a_coordinator_that_is_away_is_waited_for() -> None:
     signals = JobSignals("job", terminal=False)
     signals.received(0.0, signal.SIGUSR2)
     now = 0.0
@@ -152,39 +128,6 @@ def test_an_agent_that_is_too_old_is_named_and_a_coordinator_that_is_away_is_wai
     assert len(notes) == 1
     assert notes[0].startswith("SIGUSR2 may not have reached all ranks")
     assert signals.due(now + 100.0, now + 99.0) == ([], [])
-
-
-def test_a_signal_may_arrive_at_any_instruction() -> None:
-    """An older coordinator drops the request that it does not know, and logs that."""
-    code = JobSignals.due.__code__
-    moments = 0
-    while True:
-        signals = JobSignals("job", terminal=False)
-        left = moments
-
-        def trace(frame: FrameType, event: str, _: object, signals: JobSignals = signals) -> object:
-            nonlocal left
-            if frame.f_code is not code:
-                return None
-            frame.f_trace_opcodes = True
-            if event == "opcode":
-                if left == 0:
-                    signals.received(0.0, signal.SIGUSR1)
-                left -= 1
-            return trace
-
-        before = sys.gettrace()
-        sys.settrace(trace)
-        try:
-            requests, notes = signals.due(0.0, 0.0, older=True)
-        finally:
-            sys.settrace(before)
-        if left >= 0:
-            break
-        assert requests == []
-        assert len(notes) + len(signals.due(1.0, 0.0, older=True)[1]) == 1, "the user is told once"
-        moments += 1
-    assert moments > 10
 
 
 @pytest.mark.parametrize(("seconds", "grace"), [(60.0, 60.0), (0.0, 0.1)])
@@ -202,18 +145,6 @@ def test_sigterm_promises_no_time_to_a_job_that_is_being_stopped() -> None:
     signals.received(1.0, signal.SIGINT)
     assert asked(signals, 1.0)
     assert signals.received(2.0, signal.SIGTERM) == ""
-
-
-@pytest.mark.parametrize("terminal", [False, True])
-def test_with_sigterm_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twice_does_not(terminal: bool) -> None:
-    signals = JobSignals("job", terminal=terminal, is_launcher=True)
-    signals.interrupts = False
-    for at in [0.0] * terminal + [1.0, 1.001]:
-        signals.received(at, signal.SIGINT)
-    assert asked(signals, 1.01) == [StopJob(1, "job", "Ctrl-C", code=INTERRUPTED_BY_USER)]
-    signals.received(1.5, signal.SIGINT)
-    assert asked(signals, 1.5) == [StopJob(1, "job", "Ctrl-C", no_save=True, code=INTERRUPTED_BY_USER)]
-    assert asked(signals, 1.6) == []
 
 
 def test_the_first_ctrl_c_skips_the_last_save_of_a_job_that_has_failed() -> None:

@@ -21,30 +21,6 @@ def submitted(*assignments: str, **environ: str) -> dict[str, str]:
     return worker_environment(environ, assignments, role="", virtual_local_rank=False)
 
 
-@pytest.mark.parametrize(
-    ("name", "typed", "sent"),
-    [
-        ("SAVE_TIMEOUT", "2m", "120"),
-        ("SAVE_TIMEOUT", "never", "86400"),
-        ("SAVE_EVERY", "none", "never"),
-        ("WAIT_TIMEOUT", "never", "none"),
-        ("HOST_TIMEOUT", "0.5", "0.5"),
-        ("KEEP_HOURS", "30m", "0.5"),
-        ("TIME_STEPS", "Off", "0"),
-        ("INSECURE", "yes", "1"),
-        ("TRAINER_DIR", "~/runs", "/home/me/runs"),
-        ("CHECKPOINT_DIR", "~/runs", "/home/me/runs"),
-        ("JOB_SECRET", " as typed ", " as typed "),
-        # The job's hosts may have other network interfaces than this one.
-        ("MIRROR_INTERFACE", "far0", "far0"),
-    ],
-)
-def test_the_daemons_get_the_spelling_of_earlier_releases(name, typed, sent, monkeypatch, capsys):
-    monkeypatch.setenv("HOME", "/home/me")
-    assert submitted(f"SEAMARK_{name}={typed}")[f"SEAMARK_{name}"] == sent
-    assert capsys.readouterr().err == ""
-
-
 @pytest.mark.parametrize("setting", ["SAVE_EVERY=soon", "KEPT_SAVES=0", "HOST_TIMEOUT=0", "SAME_RUN=maybe"])
 def test_an_invalid_value_is_refused_before_a_rank_starts(setting):
     with pytest.raises(click.UsageError, match=f"SEAMARK_{setting} is not .*: set it to"):

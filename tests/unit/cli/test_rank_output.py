@@ -31,7 +31,7 @@ PENDING = job_status("PENDING")
 def printing(directory: Path, shown: ShownRanks = PLAIN, first: JobStatus | None = PENDING) -> Iterator[None]:
     """The job runs during the block. Without a first status, it is refused."""
     output = RankOutput(RankLogs("job", directory, None), shown)
-    output.prepare(ask_nodes=False)
+    output.prepare()
     if first is not None:
         output.begin(first, lambda: None)
     yield

@@ -351,6 +351,6 @@ def test_a_file_without_addresses_loads_while_a_suite_with_two_heads_runs(
         "SEAMARK_COORDINATOR_DATABASE": "postgresql://db/seamark",
         "SEAMARK_SECURITY_INSECURE": "true",
     }
-    monkeypatch.setattr("seamark._protocol.own_cluster.environment_of_running", lambda run, state: heads)
+    monkeypatch.setattr("seamark._protocol.own_cluster.environment_of_running", lambda run: heads)
     file = written(tmp_path, "[agent]\nslots = 2\n")
     assert load(file, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).coordinator.address.startswith("ipc://")

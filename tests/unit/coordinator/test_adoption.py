@@ -71,12 +71,6 @@ def test_the_copy_and_the_rosters_of_the_nodes_decide_whether_a_job_is_adopted(
     assert decide(OpenJob(0.0, known, rosters=rosters), heard, waited).kind == kind
 
 
-@pytest.mark.parametrize("known", [record(), None])
-def test_ranks_whose_agent_can_not_tell_a_roster_are_left_alone(known: JobRecord | None) -> None:
-    job = OpenJob(0.0, known, mute={"a": {"job/0"}})
-    assert decide(job, BOTH, SETTLE_TIME) == ("leave", "the agent of a is too old to tell which ranks it has")
-
-
 def test_a_job_of_the_copy_goes_on_in_the_state_of_its_nodes() -> None:
     moved = [SLOTS[0], Slot("job/1", 1, 0, "c", 1, placed=1)]
     newer = roster("job/1", slots=moved, placement=1, base_iteration=104)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import traceback
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -16,7 +14,7 @@ from seamark._base.shortening import run_with
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._objects.outages import unreachable
 from seamark._objects.store import BucketUnreachableError, StoreError, abort_after, text_of
-from seamark._protocol import cause_codes, legacy
+from seamark._protocol import cause_codes
 from seamark._protocol.codec import decode, encode
 from seamark._protocol.messages import (
     AbortJob,
@@ -31,7 +29,6 @@ from seamark._protocol.messages import (
     RankReport,
     ResumeVerdict,
     SaveReport,
-    SharedState,
     StepLoss,
     TrainingReport,
     WorkerExited,
@@ -62,27 +59,9 @@ OUTAGE = f"can't read objects in s3://b: {unreachable('the connection is refused
 
 
 @pytest.mark.parametrize("report", [*IN_JSON, Note("look", "later", OPTIONS), HardwareReport("a bit"), BucketReport()])
-def test_a_report_loses_nothing_on_its_way_through_an_older_agent(report):
+def test_a_report_loses_nothing_on_its_way(report):
     message = RankReport(*WHO, report)
     assert decode(encode(message)) == message
-    assert legacy.in_present_form(decode(encode(legacy.as_shared_state(message)))) == message
-
-
-@pytest.mark.parametrize("report", IN_JSON)
-def test_a_report_of_an_older_rank_is_recognized_without_its_kind(report):
-    fields = msgspec.to_builtins(report)
-    del fields["type"]
-    assert legacy.in_present_form(SharedState(*WHO, 0, json.dumps(fields))) == RankReport(*WHO, report)
-
-
-def test_a_shared_state_is_no_report_whatever_its_keys():
-    message = SharedState(*WHO, 1, '{"directory": "a", "step": 1}')
-    assert legacy.in_present_form(message) == message
-
-
-def test_a_note_that_is_too_long_for_json_still_reaches_an_older_peer():
-    message = decode(encode(legacy.as_shared_state(RankReport(*WHO, Note("字" * 16_000)))))
-    assert message.notice == "字" * 16_000
 
 
 def log_of(error: BaseException) -> list[str]:
@@ -106,8 +85,8 @@ def test_the_class_of_an_exception_chooses_the_code_and_its_words_do_not(error, 
         (describe, cause_codes.OTHER),
         (lambda each: exit_cause(1, log_of(each)), cause_codes.UNCAUGHT),
     ):
-        assert make(error).code == code_of(make(error).for_first_release()) == code
-        assert make(quoting).code == code_of(make(quoting).for_first_release()) == plain
+        assert make(error).code == code
+        assert make(quoting).code == plain
         assert not bad_step_in(make(quoting).text)
 
 
@@ -118,7 +97,6 @@ def test_a_bad_step_is_recognized_in_a_script_that_records_its_errors():
 
 def test_only_the_wrapper_marks_an_exception_as_one_that_comes_again():
     assert is_own(describe(KeyError("x"), 3))
-    assert is_own(describe(KeyError("x"), 3).for_first_release())
     assert not is_own(describe(ConnectionError("lost\nraised after 3 steps")))
 
 
@@ -205,9 +183,6 @@ def test_only_the_notes_of_older_releases_are_searched(bench):
     later = Coordinator(9)
     later.restore(bench.now, [(replace(record(bench.job), has_codes=False), [])])
     assert later.jobs["job"].texts.coded_notes == [Note(text, advice.NOT_PROTECTED, OPTIONS)]
-
-    bench.send(SharedState(*WHO, 0, "", notice="start the later one with --env SEAMARK_TRAINER_DIR=/out"))
-    assert [note.code for note in bench.job.texts.coded_notes] == [advice.FOR_NEXT_JOB]
 
 
 def test_a_note_that_was_cut_within_its_options_suggests_none():

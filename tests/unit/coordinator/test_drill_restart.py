@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from seamark._base.environment import DRILL, DrillStage
-from seamark._protocol.messages import DrillReport, SharedState, WorkerExited
+from seamark._protocol.messages import DrillReport, RankReport, WorkerExited
 from seamarkd.common.detectors import is_planned
 from seamarkd.coordinator.model.failures.drill import ENDED_FIRST
 from seamarkd.coordinator.model.jobs.record import JobRecord, record, restored
@@ -24,7 +24,7 @@ def started(**changes: Any) -> Bench:
 
 def report(bench: Bench, rank: int, drill: DrillReport) -> None:
     process = bench.job.processes[f"job/{rank}"]
-    bench.send(SharedState("job", f"job/{rank}", process.incarnation, 0, msgspec.json.encode(drill).decode()))
+    bench.send(RankReport("job", f"job/{rank}", process.incarnation, drill))
 
 
 def end(bench: Bench, rank: int, status: int) -> None:

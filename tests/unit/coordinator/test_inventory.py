@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark._protocol.messages import (
-    Acknowledged,
     Beat,
     BeatAnswer,
     FollowJob,
@@ -19,7 +18,6 @@ from seamark._protocol.messages import (
     SubmitJob,
     Welcome,
     WorkerExited,
-    WorkerStarted,
 )
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN
@@ -154,28 +152,6 @@ def test_a_job_that_is_left_alone_can_be_cancelled() -> None:
     assert [order.final for order in sent(effects, StopWorkers)] == [True, True]
     assert sent(effects, JobStatus)[0].state == "STOPPING"
     assert head.core.inventory.jobs == {}
-
-
-def test_an_agent_of_the_first_release_is_not_asked_and_its_ranks_are_left_alone() -> None:
-    """It would refuse a message with a field that it does not know."""
-    head = Head(record())
-    head.hello("a", software="")
-    head.hello("b", software="")
-    started = [WorkerStarted(n, "job", 0, f"job/{n}", f"i{n}", 10 + n, 0.0, "", "ab"[n]) for n in range(2)]
-    for _ in range(20):
-        head.pass_time(1.0)
-        for node, report in zip("ab", started, strict=True):
-            head.send(node, report)
-    assert "job" not in head.core.jobs
-    (shown,) = head.core.status(head.now, 1).jobs
-    assert "too old" in shown.notice
-    # Its reports are acknowledged from now on, and its end is seen.
-    assert sent(head.send("a", started[0]), Acknowledged)
-    for n, node in enumerate("ab"):
-        last = WorkerExited(9, "job", 0, f"job/{n}", f"i{n}", 0, False, True, False, "", "/log", [], 0)
-        assert sent(head.send(node, last), Acknowledged)
-    head.pass_time(1.0)
-    assert head.core.jobs["job"].state == "FAILED"
 
 
 def test_requests_are_deferred_while_the_nodes_are_asked() -> None:

@@ -16,12 +16,12 @@ from harness.simulated_hosts import SimulatedHosts
 from seamark._protocol.messages import (
     IN_MEMORY,
     Acknowledged,
-    NodeHello,
     Policy,
+    RankReport,
     Roster,
-    SharedState,
     Stamps,
     Timeline,
+    TrainingReport,
     WorkerExited,
 )
 from seamarkd.agent.actions.start_workers import environment
@@ -112,14 +112,6 @@ def test_a_part_of_the_roster_gives_a_rank_the_same_variables_as_the_whole() -> 
     assert environment(part, *arguments) == environment(whole, *arguments)
 
 
-@pytest.mark.parametrize("software", ["", "0.6.0"])
-def test_an_agent_of_an_earlier_release_gets_the_whole_roster(software: str) -> None:
-    hosts = started(80)
-    hosts.coordinator.handle(NOW, b"node-0001", NodeHello("node-0001", "i", "tcp://node-0001:1", 8, software))
-    told = rosters(hosts)["node-0001"]
-    assert (len(told.slots), told.world_size, told.node_count) == (80, 0, 0)
-
-
 def told_back(hosts: SimulatedHosts) -> dict[str, Roster]:
     return {
         node: replace(roster, present=[slot.member for slot in roster.slots if slot.node == node])
@@ -180,6 +172,6 @@ def test_ranks_that_all_crash_are_one_incident_with_the_killed_rank_as_its_cause
 
 def test_an_emergency_checkpoint_that_each_host_reports_is_stored_once() -> None:
     hosts = started(80)
-    text = '{"training": "/run", "saves": 5, "finished": 5}'
-    reports = [SharedState("job", slot.member, "i", 0, text) for slot in hosts.job.slots[::8]]
+    training = TrainingReport(training="/run", saves=5, finished=5)
+    reports = [RankReport("job", slot.member, "i", training) for slot in hosts.job.slots[::8]]
     assert sum(len(saves(hosts.coordinator.handle(NOW, b"node", report))) for report in reports) == 1

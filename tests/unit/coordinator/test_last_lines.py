@@ -5,7 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from seamark._protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
+from seamark._protocol.messages import (
+    JobProgress,
+    RankReport,
+    Reached,
+    SaveReport,
+    StopJob,
+    TrainingReport,
+)
 from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, saved_lines
 from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line
@@ -30,8 +37,7 @@ def runs(step: int) -> JobProgress:
 
 def tell(bench: Bench, reports: list[Report]) -> None:
     for report in reports:
-        text = msgspec.json.encode(report).decode()
-        message = report if isinstance(report, JobProgress) else SharedState("job", "job/0", "ended", 0, text)
+        message = report if isinstance(report, JobProgress) else RankReport("job", "job/0", "ended", report)
         assert not bench.core.foreign("n0", message)
         bench.send(message)
 

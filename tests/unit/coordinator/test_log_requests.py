@@ -26,7 +26,7 @@ from seamark._protocol.messages import (
 from seamarkd.cli import rank_logs
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE
+from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, PATIENCE
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
@@ -75,17 +75,15 @@ def test_all_nodes_of_a_job_are_asked_and_a_file_that_both_see_is_listed_once() 
     assert answer(there, 1.2, asked[b"n1"], node="n1") == {}, "an answer counts once"
 
 
-def test_a_node_that_is_away_or_too_old_is_named_and_the_others_are_listed() -> None:
-    there = coordinator(n1="")
-    asked = sent(there.handle(1.0, b"person", LIST))
-    assert asked.keys() == {b"n0"}
-    found = answer(there, 1.0, asked[b"n0"], file(0, "n0"), node="n0")[b"person"]
-    assert (found.files, found.missing) == ([file(0, "n0")], {"n1": FIRST_RELEASE})
+def test_a_node_that_is_away_is_named_and_the_others_are_listed() -> None:
+    there = coordinator()
     later = NODE_SILENT + 1.0
     there.handle(later, b"n1", Beat("n1", "i", 1))
     there.tick(later)
-    ended = sent(there.handle(later, b"person", replace(LIST, request=9)))[b"person"]
-    assert ended.missing == {"n0": "sends no heartbeat", "n1": FIRST_RELEASE}
+    asked = sent(there.handle(later, b"person", LIST))
+    assert asked.keys() == {b"n1"}
+    found = answer(there, later, asked[b"n1"], file(1, "n1"), node="n1")[b"person"]
+    assert (found.files, found.missing) == ([file(1, "n1")], {"n0": "sends no heartbeat"})
 
 
 def test_a_silent_agent_does_not_block_the_answer() -> None:

@@ -1,7 +1,5 @@
 """What a fault would cost a job, and what its restarts have cost: from the reports to the words."""
 
-import json
-
 import pytest
 from msgspec.structs import replace
 
@@ -11,10 +9,12 @@ from seamark._protocol.messages import (
     FailureEvent,
     JobProgress,
     KeptStep,
-    SharedState,
+    RankReport,
+    SaveReport,
     SnapshotReport,
     Stamps,
     Timeline,
+    TrainingReport,
     WorkerExited,
 )
 from seamarkd.common.timeline import outcome
@@ -37,14 +37,14 @@ class Training(Bench):
         super().__init__(**changes)
         self.pings = 0
         self.run(wrapped=False)
-        self.tell(training="/ckpt")
+        self.tell(TrainingReport("/ckpt"))
 
     @property
     def status(self):
         return status(self.job, self.now)
 
-    def tell(self, **save):
-        self.send(SharedState("job", "job/0", "i", 0, json.dumps(save)))
+    def tell(self, report):
+        self.send(RankReport("job", "job/0", "i", report))
 
     def step(self, step, after=1.0, *, between_loops=False, **snapshots):
         self.now, self.pings = self.now + after, self.pings + 1
@@ -69,7 +69,7 @@ class Training(Bench):
 
 def test_the_line_has_the_newest_step_of_each_place_with_its_age():
     job = Training()
-    job.tell(directory="/ckpt", step=100)
+    job.tell(SaveReport(directory="/ckpt", step=100))
     job.step(119, 180.0, on_other_host=117, wants_copies=True)
     job.step(121, in_memory=120, on_other_host=117, wants_copies=True, state_bytes=10**9, memory_bytes=7 * 10**9)
     job.job.spares.warm["n7"] = "ready"
@@ -91,7 +91,7 @@ def test_the_line_has_the_newest_step_of_each_place_with_its_age():
 
 def test_a_step_that_an_earlier_run_has_saved_has_no_age():
     job = Training()
-    job.tell(directory="/ckpt", step=55, found=True)
+    job.tell(SaveReport(directory="/ckpt", step=55, found=True))
     assert job.status.protection.kept == {"disk": KeptStep(55, -1.0)}
 
 
@@ -241,7 +241,7 @@ def test_a_restart_without_a_fault_is_an_incident_too():
 
 def test_a_late_report_of_the_training_before_does_not_hide_the_steps_of_the_next():
     job = Training()
-    job.tell(training="/fold-2")
+    job.tell(TrainingReport("/fold-2"))
     job.step(1_000)
     job.step(3)
     assert job.status.step == 3
@@ -252,7 +252,7 @@ def test_a_job_that_makes_no_step_after_its_restore_stands_still():
     job.step(40)
     job.exit(1, -9)
     job.restart()
-    job.tell(training="/ckpt")
+    job.tell(TrainingReport("/ckpt"))
     job.send(Timeline("job", "job/0", "g1r0", -1, 0, Stamps(state_source="memory", step=39), plain_loop=True))
     job.now += STILL_AFTER + 1
     assert (job.status.step, job.status.still_for) == (39, STILL_AFTER + 1)

@@ -15,10 +15,11 @@ from seamark._protocol.messages import (
     Failure,
     FailureEvent,
     FaultCost,
+    HardwareReport,
     NodeEvents,
     NodeEventsRequest,
+    RankReport,
     Refused,
-    SharedState,
     StopJob,
     WorkerExited,
 )
@@ -395,7 +396,7 @@ def test_what_workers_report_counts_and_the_job_leaves_by_a_drain() -> None:
     job = cluster.submit("j", 2)
     for _ in range(3):
         assert cluster.nodes_of(job) == ["n0", "n1"]
-        cluster.send(SharedState("j", "j/1", job.processes["j/1"].incarnation, 0, "", hardware_fault="a bit flipped"))
+        cluster.send(RankReport("j", "j/1", job.processes["j/1"].incarnation, HardwareReport("a bit flipped")))
     assert cluster.nodes_of(job) == ["n0", "n2"]
     assert (
         cluster.core.nodes["n1"].draining == "it is in quarantine: in job j, rank 1 reported: a bit flipped (3 times)"
@@ -418,7 +419,7 @@ def test_a_bad_step_is_a_fault_only_of_the_host_that_the_ranks_blame(wrapped: bo
     assert faults_by_node(cluster) == [0, 0]
     cost = described(FaultCost("j", "", "r", 0.0, ""), job, job.incidents.incidents[0].failures[0])
     assert (cost.cause, cost.host, cost.text) == ("bad step", "", "step 3 has put NaN or inf into w")
-    cluster.send(SharedState("j", "j/1", job.processes["j/1"].incarnation, 0, "", hardware_fault="not again"))
+    cluster.send(RankReport("j", "j/1", job.processes["j/1"].incarnation, HardwareReport("not again")))
     assert faults_by_node(cluster) == [0, 1]
 
 
@@ -492,7 +493,6 @@ def test_status_metrics_and_events_have_the_evidence() -> None:
     cluster.wait(5_000.0)
     node = cluster.core.status(cluster.now, 1).nodes[1]
     assert (node.state, node.reason, node.quarantine, node.faults) == ("quarantined", CONFIRMED, CONFIRMED, 3)
-    assert cluster.core.status(cluster.now, 1).for_first_release().nodes[1].unhealthy.endswith(CONFIRMED)
     assert measure(cluster.core, cluster.now)["seamark_node_quarantine_info"] == {("n1", CONFIRMED): 1}
     cluster.send(DrainNode(1, "n1", "", undo=True))
     answer = asked(cluster, "n1")

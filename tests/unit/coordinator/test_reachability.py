@@ -41,8 +41,7 @@ class Hosts(Bench):
         sequence: the last event of the lighthouse.
     """
 
-    def __init__(self, nodes: str = "abc", *, old: str = "", wrapped: bool = True, **changes: Any) -> None:
-        self._old = old
+    def __init__(self, nodes: str = "abc", *, wrapped: bool = True, **changes: Any) -> None:
         self.sequence = 0
         super().__init__(nodes=0, **{"nproc_per_node": 1, "min_nodes": 2, "max_nodes": 2} | changes)
         for node in nodes:
@@ -52,8 +51,7 @@ class Hosts(Bench):
         assert (self.job.state, places(self)) == ("RUNNING", {0: "a", 1: "b"})
 
     def introduce(self, node: str) -> None:
-        software = "" if node in self._old else "seamark"
-        self.send(NodeHello(node, "i", f"tcp://{node}:1", 1, software), node.encode())
+        self.send(NodeHello(node, "i", f"tcp://{node}:1", 1), node.encode())
 
     def beat(self, nodes: str = "abc") -> None:
         for node in nodes:
@@ -108,9 +106,7 @@ def test_after_a_fault_the_nodes_of_the_job_and_free_ones_probe_each_other() -> 
     assert hosts.fail(Cause("hang")) == everyone
 
 
-def test_old_agents_and_independent_jobs_are_not_asked_to_probe() -> None:
-    assert Hosts(old="b").fail().keys() == {"a", "c"}
-    assert Hosts(old="abc").fail() == {}
+def test_independent_jobs_are_not_asked_to_probe() -> None:
     assert Hosts(independent=True).fail() == {}
 
 
@@ -157,13 +153,6 @@ def test_a_dead_node_is_left_to_the_lighthouse() -> None:
     assert hosts.answer(a="b", c="b") == []
     assert to_the_lighthouse(hosts.core.tick(hosts.now), MemberLost) == []
     assert places(hosts) == {0: "a", 1: "b"}
-
-
-def test_a_living_node_of_the_first_release_is_probed_by_others() -> None:
-    hosts = Hosts(old="b")
-    hosts.fail()
-    hosts.answer(a="b", c="")
-    assert places(hosts) == {0: "a", 1: "c"}
 
 
 def test_the_node_with_the_fault_leaves_and_the_store_with_it() -> None:
@@ -231,20 +220,6 @@ def test_nothing_moves_if_a_firewall_may_block_the_agents(nodes: str, told: dict
     hosts.fail()
     hosts.answer(**dict.fromkeys(nodes, ""))
     assert hosts.job.texts.notice == ""
-
-
-def test_an_upgraded_agent_behind_a_firewall_moves_nothing() -> None:
-    """Node ``a`` is the head. It reaches ``b``, whose agent of release 0.1.0 does not probe."""
-    hosts = Hosts("ab", old="b")
-    hosts.fail()
-    hosts.answer(a="")
-    hosts.core.nodes["b"].software = "seamark"
-    hosts.now += PAUSE
-    hosts.beat("ab")
-    hosts.fail()
-    hosts.answer(a="", b="a")
-    assert places(hosts) == {0: "a", 1: "b"}
-    assert hosts.job.texts.notice.endswith(FIREWALL)
 
 
 @pytest.mark.parametrize("late", [False, True])

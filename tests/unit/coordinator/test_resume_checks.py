@@ -12,8 +12,6 @@ from seamark._protocol.messages import (
     IDENTICAL,
     NOT_CHECKED,
     FaultCost,
-    Incidents,
-    IncidentsRequest,
     JobTime,
     LossReport,
     RankReport,
@@ -26,7 +24,6 @@ from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord, record, restored
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.coordinator.model.training.checks import CHECKS_KEPT, MOST_LOSSES
-from seamarkd.views.checks import notes_of
 from seamarkd.views.protection import warnings
 from support.coordinator_bench import Bench
 
@@ -87,16 +84,6 @@ def test_a_difference_outlasts_later_verdicts_and_a_restart_of_the_coordinator()
     shown = status(again, job.now)
     assert shown.checks.counts == {DIFFERS: 1, IDENTICAL: 2 * CHECKS_KEPT}
     assert list(warnings(shown).values()) == [OTHER.text]
-
-
-def test_only_the_commands_of_earlier_releases_see_a_difference_as_a_note():
-    job = Checked()
-    job.tell(OTHER)
-    for shown in (status(job.job, job.now), *job.core.status(job.now, 0).jobs):
-        assert (shown.notes, shown.for_first_release().notice, notes_of(shown)) == ([OTHER.text], OTHER.text, [])
-    job.send(IncidentsRequest(1, "job"))
-    (answer,) = job.told(Incidents)
-    assert (answer.checks[0].verdict, answer.for_first_release().checks) == (OTHER, [])
 
 
 def test_the_record_of_an_earlier_release_has_no_verdicts():

@@ -21,7 +21,6 @@ from seamark._protocol.messages import (
     WarmOrder,
     WarmReport,
     WarmState,
-    Welcome,
     WorkersStopped,
 )
 from seamarkd.common.effects import Send
@@ -216,17 +215,6 @@ def test_an_order_that_was_lost_with_a_connection_is_given_again() -> None:
     assert bench.sent(KeepWarm).keys() == {"n2"}
 
 
-def test_agents_of_earlier_releases_get_no_new_message_and_still_get_the_ranks() -> None:
-    bench = Cluster(free=0)
-    bench.names.append("old")
-    bench.send(NodeHello("old", "i", "tcp://old:1", 2), b"old")
-    assert not bench.sent(Welcome)["old"].tell_warm
-    bench.wait(2 * REVIEW_INTERVAL)
-    assert not bench.sent(KeepWarm)
-    assert bench.drain("n1") == "job job: ranks 2, 3 move to old"
-    assert bench.ordered("move") == {"n1"}
-
-
 def test_a_drain_lets_the_ranks_stay_until_the_next_node_is_ready() -> None:
     bench = Cluster(free=2)
     assert bench.drain("n1") == (
@@ -303,7 +291,3 @@ def test_one_free_node_is_not_promised_to_two_jobs() -> None:
     first, second = bench.drain("n1").splitlines()
     assert "move to n2" in first
     assert second.startswith("job other: ranks 0, 1 have nowhere to go")
-
-
-def test_a_command_of_the_first_release_gets_no_note() -> None:
-    assert Acknowledged(1, "note").for_first_release() == Acknowledged(1)

@@ -6,7 +6,6 @@ import re
 import signal
 from typing import Any
 
-import msgspec
 import pytest
 
 from seamark._base.job_settings import OUTAGE_TIMEOUT
@@ -15,9 +14,9 @@ from seamark._protocol.messages import (
     AbortJob,
     JobProgress,
     OutageReport,
+    RankReport,
     Reached,
     SaveReport,
-    SharedState,
     StopJob,
     TrainingReport,
     WorkerExited,
@@ -53,8 +52,7 @@ class Training:
 
     def report(self, rank: int, report: OutageReport | SaveReport | TrainingReport) -> None:
         member = f"job/{rank}"
-        text = msgspec.json.encode(report).decode()
-        self.bench.send(SharedState("job", member, self.job.processes[member].incarnation, 0, text))
+        self.bench.send(RankReport("job", member, self.job.processes[member].incarnation, report))
 
     def exit(self, rank: int, error: str = "", code: int = 1, *, ordered: bool = False) -> None:
         member, tail = f"job/{rank}", ["Traceback (most recent call last):", '  File "t.py", line 3, in f', error]

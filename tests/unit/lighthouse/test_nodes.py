@@ -98,12 +98,11 @@ def test_the_probe_of_the_lighthouse_overrides_probes_by_other_nodes() -> None:
     assert watched.nodes["a"].verdict == "agent down"
 
 
-def test_probes_are_not_delegated_to_the_same_host_or_to_release_0_1_0() -> None:
+def test_probes_are_not_delegated_to_the_same_host() -> None:
     watched = NodeWatch()
-    hosts = {"a": "x", "b": "x", "c": "y", "d": "z", "old": "o", "job/0": "p"}
+    hosts = {"a": "x", "b": "x", "c": "y", "d": "z", "job/0": "p"}
     for node, host in hosts.items():
-        software = "" if node == "old" else "seamark"
-        watched.hello(0.0, b"r-" + node.encode(), NodeHello(node, "i", f"tcp://{host}:1", 8, software))
+        watched.hello(0.0, b"r-" + node.encode(), NodeHello(node, "i", f"tcp://{host}:1", 8))
     for node in hosts.keys() - {"a"}:
         watched.beat(0.3, node, "i", b"r-" + node.encode())
     asked = [effect.to for effect in watched.tick(0.31)[0] if isinstance(effect, Send)]

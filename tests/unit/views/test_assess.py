@@ -77,26 +77,14 @@ def of_versions(coordinator_is: str, **agents: str) -> CoordinatorStatus:
 
 
 def test_versions_and_commits_are_shown_and_of_agents_those_that_differ() -> None:
-    today = "seamark 0.2.0 (754897f60c)"
-    alike = drawn(of_versions(today, n=today), msgspec.structs.replace(lighthouse(), software="seamark 0.1.0"))
-    assert "0.2.0 (754897f60c)" in alike
-    assert "0.1.0 or older" in alike
+    today = "seamark 1.0 (754897f60c)"
+    other = "seamark 1.0 (1234567890)"
+    alike = drawn(of_versions(today, n=today), msgspec.structs.replace(lighthouse(), software=other))
+    assert "1.0 (754897f60c)" in alike
+    assert "1.0 (1234567890)" in alike
     assert "agent" not in alike
-    nodes = assess(of_versions(today, a=today, b="", c="seamark 0.3.0 (1234567890)"), lighthouse()).nodes
-    assert [row.version for row in nodes] == ["", "0.1.0 or older", "0.3.0 (1234567890)", ""]
-    (node, _) = assess(of_versions("seamark 0.1.0", a=""), lighthouse()).nodes
-    assert node.version == "", "a coordinator of 0.1.0 knows no agent's version"
-
-
-def test_an_agent_that_is_too_old_for_the_lighthouse_is_named() -> None:
-    today, another = "seamark 0.2.0 (754897f60c)", "seamark 0.2.0 (1234567890)"
-    assert assess(of_versions(today, a=another), lighthouse()).problems == [
-        "node a sends no heartbeat to the lighthouse"
-    ]
-    assert assess(of_versions(today, a=""), lighthouse()).problems == [
-        "node a sends no heartbeat to the lighthouse: its agent is version 0.1.0 or older, the coordinator 0.2.0: "
-        "upgrade the older one"
-    ]
+    nodes = assess(of_versions(today, a=today, c=other), lighthouse()).nodes
+    assert [row.version for row in nodes] == ["", "1.0 (1234567890)", ""]
 
 
 @pytest.mark.parametrize(

@@ -41,12 +41,3 @@ def test_a_node_reports_few_and_short_problems() -> None:
     for topic in range(100):
         node.set_problem(str(topic), "x" * 10_000)
     assert [len(problem) <= LONGEST_PROBLEM for problem in node.problems] == [True] * MOST_PROBLEMS
-
-
-def test_release_0_1_0_is_sent_no_problems() -> None:
-    beat = Beat("n", "i", 1, ["the disk hangs"])
-    assert beat.for_first_release() == Beat("n", "i", 1)
-    coordinator = Coordinator(1)
-    coordinator.handle(0.0, b"i", HELLO)
-    coordinator.handle(0.0, b"i", beat)
-    assert coordinator.status(0.0, 1).for_first_release().nodes[0].problems == []

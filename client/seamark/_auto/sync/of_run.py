@@ -28,7 +28,7 @@ from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.restoring import FileKnowledge
 from seamark._auto.sync.sending import Sender
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
-from seamark._base.job_settings import COPY_CHANGED_FILES, COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
+from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
 from seamark._torch.compilers import named_caches
 from seamark._worker.host import launched
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 TRAVELS = "outputs travel"
 """The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
-OF_THE_SYSTEM = ["/etc", "/home", "/opt", "/root", "/run", "/tmp", "/usr", "/var"]
-"""Where no changed file counts as an output if the working directory is the root, as in many containers."""
 
 
 class Travel:
@@ -74,13 +72,10 @@ class Travel:
         self.order.environ = {LOOPS_DIRECTORY: os.environ.get(LOOPS_DIRECTORY, "")}
         self.order.excluded = EXCLUDE_OUTPUTS.read()
         self.order.included = [self._named(path) for path in INCLUDE_OUTPUTS.read()]
-        self.order.takes_strays = COPY_CHANGED_FILES.read()
         self.order.script_folder = os.path.dirname(self._real(command[0]))
         self.order.job_checksum = checksum(record.job)
         of_job = [*filter(None, os.environ.get(JOB_FILES, "").split(os.pathsep)), "/proc/self/fd/1", "/proc/self/fd/2"]
         self.order.foreign = [*map(self._real, of_job)]
-        if working == "/" and self.order.takes_strays:
-            self.order.foreign += OF_THE_SYSTEM
         if not launched.is_below_launcher():
             self.order.keeper = os.getppid()
         self._is_wanted = COPY_OUTPUTS.read() is not False

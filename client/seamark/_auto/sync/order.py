@@ -27,7 +27,7 @@ class OutputOrder(msgspec.Struct):
         job_checksum: tells the lists of this job from those of others.
         host, hosts: this host's index, and the number of hosts.
         seed, keeper: as for ``disks.writers``.
-        named, script_folder, takes_strays: as in a ``Selection``.
+        named, script_folder: as in a ``Selection``.
         foreign, included, excluded, caches: as in ``Barriers``.
         secrets: the values that no stored text may have.
         elsewhere: the directories that an earlier host shares with this one, and sends.
@@ -51,7 +51,6 @@ class OutputOrder(msgspec.Struct):
     keeper: int = -1
     named: list[str] = []
     script_folder: str = ""
-    takes_strays: bool = False
     foreign: list[str] = []
     included: list[str] = []
     excluded: list[str] = []

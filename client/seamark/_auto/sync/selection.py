@@ -11,7 +11,6 @@ import itertools
 import os
 import re
 import stat
-import sys
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -66,7 +65,6 @@ class Selection:
         links: the symlinks that the last list has as such.
         in_the_way: the files of the user's that have the names of outputs.
         held_by_others: the files that processes outside of the job were seen writing.
-        takes_strays: whether each changed file counts as an output.
         is_final: whether the script has ended.
     """
 
@@ -83,7 +81,6 @@ class Selection:
     links: Collection[str] = ()
     in_the_way: Collection[str] = ()
     held_by_others: Collection[str] = ()
-    takes_strays: bool = False
     is_final: bool = False
 
     def find(self) -> FoundFiles:
@@ -243,10 +240,8 @@ class Selection:
     # --- the changed files without evidence ----------------------------------------------------------------
 
     def _note_strays(self, root: str, folders: Collection[str]) -> None:
-        for path, status in self._changed_files(root, but=folders, spares_code=True):
-            if self.takes_strays:
-                self._take(path, status)
-            elif self.barrier_of(path) is None:
+        for path, _ in self._changed_files(root, but=folders, spares_code=True):
+            if self.barrier_of(path) is None:
                 self._found.strays.append(path)
 
     def _changed_files(
@@ -254,8 +249,6 @@ class Selection:
     ) -> Iterator[tuple[str, os.stat_result]]:
         """Yields the changed files below ``top`` that are no outputs yet. Changed folders are searched first."""
         room = MOST_ENTRIES_AT_END if self.is_final else MOST_ENTRIES
-        if self.takes_strays:
-            room = sys.maxsize
         waiting: deque[tuple[str, os.stat_result]] = deque()
         with contextlib.suppress(OSError):
             if self.travels(top) and top not in but and not self.barrier_of(top, is_folder=True):
@@ -280,7 +273,7 @@ class Selection:
     def _unknown_entries(self, folder: str, status: os.stat_result, room: int) -> list[os.DirEntry[str]]:
         """Returns up to ``room`` entries of a folder for which nothing is decided yet."""
         # A dataset has too many files to look at each, and a new file would have changed its folder.
-        is_sampled = not self._has_changed(folder, status) and not self.takes_strays
+        is_sampled = not self._has_changed(folder, status)
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             unknown = (entry for entry in listing if not self._is_decided(entry))
             entries = list(itertools.islice(unknown, min(room, LARGE_FOLDER) if is_sampled else room))
@@ -293,11 +286,9 @@ class Selection:
         return is_output or path in self._walked or path in self.roots or path in self._found.unreadable
 
     def _has_changed(self, path: str, status: os.stat_result) -> bool:
-        # A copy may keep the time of its source, but chmod changes the other time too.
-        times = (status.st_mtime, status.st_ctime) if self.takes_strays else (status.st_mtime,)
         lead = self.clock_leads.get(status.st_dev, 0.0)
         periods = self.strict_periods if path in self.ownership.of_setup else self.periods
-        return any(start <= at - lead <= end for start, end in periods for at in times)
+        return any(start <= status.st_mtime - lead <= end for start, end in periods)
 
 
 def _is_beside_home(path: str, working: str) -> bool:

@@ -116,7 +116,6 @@ class Survey:
             links={self.absolute(path) for path, entry in held.entries.items() if entry.kind == "link"},
             in_the_way=set(map(self.absolute, held.absent)),
             held_by_others=held.foreign,
-            takes_strays=order.takes_strays,
             is_final=self._is_final,
         )
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, Self
-
-from msgspec.structs import replace
+from typing import Literal
 
 from seamark._protocol.messages.base import Count, Duration, Message, Short, Text
 
@@ -14,9 +12,7 @@ class Welcome(Message, frozen=True):
 
     ``beat_interval``: seconds between two heartbeats from now on. The lighthouse sends this message again when it
     changes. ``tell_jobs``: the coordinator was restored from a copy. The agent sends it the ``Roster`` of each of its
-    jobs, and then introduces itself again with ``told_jobs``. ``tell_code``: the coordinator takes ``JobCode``.
-    ``tell_warm``: it takes ``WarmReport``. ``tell_stalls``: it decides from ``JobProgress.stalls`` whether a job hangs.
-    ``takes_reports``: it takes ``RankReport``.
+    jobs, and then introduces itself again with ``told_jobs``.
     """
 
     type_id = 2
@@ -24,16 +20,13 @@ class Welcome(Message, frozen=True):
     epoch: Count
     beat_interval: Duration = 0.0
     tell_jobs: bool = False
-    tell_code: bool = False
-    tell_warm: bool = False
-    tell_stalls: bool = False
-    takes_reports: bool = False
 
 
 class Refused(Message, frozen=True):
     """A request was understood but not granted; ``reason`` is a human-readable explanation.
 
-    If the request was forwarded, ``job``, ``member`` and ``incarnation`` say for which worker.
+    If the request was forwarded, ``job``, ``member`` and ``incarnation`` say for which worker. A peer of another
+    release gets this answer too, so its number and its first three fields never change.
     """
 
     type_id = 3
@@ -66,6 +59,3 @@ class Acknowledged(Message, frozen=True):
     direction = "lighthouse, coordinator -> agent; agent -> coordinator, worker"
     request: Count
     note: Text = ""
-
-    def for_first_release(self) -> Self:
-        return replace(self, note="")

@@ -6,12 +6,12 @@ for "not observed". Durations are seconds.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Self
+from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct
 
-VERSION = 1
-"""Version of the protocol. Peers of different versions refuse each other, with a sentence that names both versions."""
+VERSION = 2
+"""The version in a message's header. Peers also need the same release (``releases.py``)."""
 Name = Annotated[str, Meta(min_length=1, max_length=200)]
 Short = Annotated[str, Meta(max_length=200)]
 FOR_PEOPLE = {"cut": True}
@@ -41,8 +41,7 @@ REPLICAS = "replicas"
 class Message(Struct, frozen=True, omit_defaults=True):
     """Base of all messages. ``direction`` and ``answer`` are documentation, which tests check for completeness.
 
-    A receiver ignores fields that it does not know, and a field with its default value is not sent. Release 0.1.0
-    refuses a message with an unknown field (``legacy.py``).
+    A receiver ignores fields that it does not know, and a field with its default value is not sent.
     """
 
     type_id: ClassVar[int]
@@ -56,10 +55,6 @@ class Message(Struct, frozen=True, omit_defaults=True):
     passed_on: ClassVar[bool] = False
     """The message consists of parts that were decoded before, and goes to many peers: its fields are not checked
     again."""
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return self
 
 
 class Part(Struct, frozen=True, omit_defaults=True):

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.base import (
     Count,
@@ -38,10 +37,6 @@ class Failure(Part, frozen=True):
     published_at: Moment
     detector: Short
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, cause=self.cause.for_first_release())
-
 
 class FailureEvent(Message, frozen=True):
     """The lighthouse publishes a failure, once. ``sequence`` counts a job's events within an ``epoch`` without gaps."""
@@ -53,10 +48,6 @@ class FailureEvent(Message, frozen=True):
     epoch: Count
     sequence: Count
     failure: Failure
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, failure=self.failure.for_first_release())
 
 
 class QuorumEvent(Message, frozen=True):
@@ -79,10 +70,6 @@ class QuorumEvent(Message, frozen=True):
     answered_at: Moment
     ended_iteration: Iteration
     consequences: list[Failure]
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, consequences=[failure.for_first_release() for failure in self.consequences])
 
 
 class CompletedEvent(Message, frozen=True):
@@ -166,10 +153,6 @@ class GroupStatus(Part, frozen=True):
     members: list[GroupMember]
     failures: list[FailureEvent]
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, failures=[event.for_first_release() for event in self.failures])
-
 
 class SnapshotRequest(Message, frozen=True):
     """A subscriber asks the lighthouse for the state of a job, after it has connected or missed events.
@@ -221,15 +204,3 @@ class Snapshot(Message, frozen=True):
     replica_quorums: list[ReplicaQuorumEvent] = []
     repeats: list[EventRun] = []
     times: list[EventTime] = []
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(
-            self,
-            failures=[event.for_first_release() for event in self.failures],
-            quorums=[event.for_first_release() for event in self.quorums],
-            groups=[group.for_first_release() for group in self.groups],
-            replica_quorums=[],
-            repeats=[],
-            times=[],
-        )

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.base import (
     Count,
@@ -145,7 +144,7 @@ class Roster(Message, frozen=True):
     started_placement: Count = 0
     """If the job is ``running``: the workers of all slots up to this placement were started before."""
     world_size: Count = 0
-    """If ``slots`` and ``gpus`` are only those of one node (``NodeHello.takes_own_slots``): the number of all slots."""
+    """If ``slots`` and ``gpus`` are only those of one node: the number of all slots."""
     node_count: Count = 0
     """With ``world_size``: the number of all nodes that have slots."""
 
@@ -153,10 +152,6 @@ class Roster(Message, frozen=True):
     def is_whole(self) -> bool:
         """Whether ``slots`` has the slots of all nodes."""
         return not self.world_size
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, gpus={}, started_placement=0) if self.gpus or self.started_placement else self
 
 
 class JobEnded(Message, frozen=True):
@@ -212,12 +207,9 @@ class PrepareFailed(Message, frozen=True):
     killed: bool = False
     unexpected: bool = False
 
-    def for_first_release(self) -> Self:
-        return replace(self, unexpected=False)
-
 
 class JobCode(Message, frozen=True):
-    """An agent tells the coordinator which code a job runs on its node; again after each ``Welcome.tell_code``.
+    """An agent tells the coordinator which code a job runs on its node; again after each ``Welcome``.
 
     Attributes:
         running: the digest of the Seamark with which workers have started there; empty if none has.
@@ -276,9 +268,6 @@ class StopWorkers(Message, frozen=True):
     interrupt: bool = False
     kill: bool = False
 
-    def for_first_release(self) -> Self:
-        return replace(self, hangs=False, succeeded=False, no_save=False, interrupt=False, kill=False)
-
 
 class WorkersStopped(Message, frozen=True):
     """An agent tells the coordinator that no worker of this job and generation runs on its node any more."""
@@ -290,7 +279,3 @@ class WorkersStopped(Message, frozen=True):
     generation: Count
     unknown: bool = False
     """Whether the agent had no record of a job that is still running. If workers ran there, the host has rebooted."""
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, unknown=False)

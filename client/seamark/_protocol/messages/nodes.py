@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Self
+from typing import Annotated
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.base import Count, Duration, Message, Name, Part, Remark, Short, Text
 
@@ -31,7 +30,7 @@ class NodeHello(Message, frozen=True):
     The lighthouse connects to ``address`` to see whether a silent node's host lives. ``draining`` says why the node
     takes no workers and its workers leave; it is empty for a node in service. ``unhealthy`` says why the node takes no
     new jobs, although its workers keep running. ``told_jobs``: the agent has just sent the rosters of all its jobs.
-    ``gpus``: None if the agent knows of no GPU. ``takes_own_slots``: a ``Roster`` may leave out the other nodes.
+    ``gpus``: None if the agent knows of no GPU.
     """
 
     type_id = 1
@@ -46,11 +45,6 @@ class NodeHello(Message, frozen=True):
     unhealthy: Remark = ""
     told_jobs: bool = False
     gpus: NodeGpus | None = None
-    takes_own_slots: bool = False
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, gpus=None, takes_own_slots=False)
 
 
 class Beat(Message, frozen=True):
@@ -67,10 +61,6 @@ class Beat(Message, frozen=True):
     incarnation: Name
     sequence: Count
     problems: list[Text] = []
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, problems=[])
 
 
 class BeatAnswer(Message, frozen=True):

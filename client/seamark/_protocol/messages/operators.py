@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.advice import Note
 from seamark._protocol.messages.base import (
@@ -141,10 +140,6 @@ class JobStatus(Message, frozen=True):
     inherited: Count = 0
     """The number of the incidents under earlier masters. The last one is the loss of this master's predecessor."""
 
-    def for_first_release(self) -> Self:
-        known = self.__struct_fields__[: self.__struct_fields__.index("notes")]
-        return type(self)(*(getattr(self, name) for name in known))
-
 
 class StopJob(Message, frozen=True):
     """An operator ends a job. ``grace``: seconds between SIGTERM and SIGKILL for its workers; 0: the default.
@@ -243,22 +238,6 @@ class Incident(Part, frozen=True):
     outcome: Short = ""
     """What the coordinator has decided, as a code of ``decisions.py``; empty in the releases up to 0.6.0."""
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        stamps = {member: stamps.for_first_release() for member, stamps in self.stamps.items()}
-        return replace(
-            self,
-            failures=[failure.for_first_release() for failure in self.failures],
-            consequences=[failure.for_first_release() for failure in self.consequences],
-            standstill=0.0,
-            stamps=stamps,
-            ended_generation=-1,
-            last_step=-1,
-            last_step_date=-1.0,
-            longest_pause=0.0,
-            outcome="",
-        )
-
 
 class Incidents(Message, frozen=True):
     """The coordinator tells the incidents of a job, oldest first."""
@@ -272,10 +251,6 @@ class Incidents(Message, frozen=True):
     """Unix time of each incident; -1 if unknown."""
     checks: list[ResumeCheck] = []
     """The latest verdicts on the job's resumes and its first difference, oldest first."""
-
-    def for_first_release(self) -> Self:
-        incidents = [incident.for_first_release() for incident in self.incidents]
-        return replace(self, dates=[], checks=[], incidents=incidents)
 
 
 class RunHistory(Part, frozen=True):
@@ -472,34 +447,6 @@ class CoordinatorStatus(Message, frozen=True):
     incarnation: Text = ""
     """Identifies this start of a coordinator that runs inside the master's ``seamark run``; empty for all others."""
 
-    def for_first_release(self) -> Self:
-        """Returns this status in the form that the first release expects.
-
-        That release's ``seamark status`` reports every node without a heartbeat, so lost nodes are included in
-        ``nodes``.
-        """
-        nodes = [*self.nodes, *(node for node in self.absent_nodes if node.state == "lost")]
-        old = [
-            replace(
-                node,
-                software="",
-                state="",
-                reason="",
-                since=-1.0,
-                faults=0,
-                gpus=[],
-                free_gpus=[],
-                problems=[],
-                host="",
-                quarantine="",
-            )
-            for node in sorted(nodes, key=lambda node: node.node)
-        ]
-        jobs = [job.for_first_release() for job in self.jobs]
-        return replace(
-            self, nodes=old, jobs=jobs, users={}, absent_nodes=[], heads=[], details={}, gpus=[], incarnation=""
-        )
-
 
 class NodeHealth(Part, frozen=True):
     """A node's heartbeat, as the lighthouse sees it. ``verdict``: empty, "agent down", "frozen" or "cut off"."""
@@ -536,9 +483,6 @@ class LighthouseStatus(Message, frozen=True):
     """Seconds since each number in ``dropped`` last rose."""
     clock: Moment = -1.0
     """The lighthouse's monotonic time at ``wall_clock``, which lets any host convert event times to dates."""
-
-    def for_first_release(self) -> Self:
-        return replace(self, groups=[group.for_first_release() for group in self.groups], clock=-1.0)
 
 
 class InjectFailure(Message, frozen=True):

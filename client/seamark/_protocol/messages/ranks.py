@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, Self
-
-from msgspec.structs import replace
+from typing import Literal
 
 from seamark._protocol.messages.base import (
     Count,
@@ -57,10 +55,6 @@ class Cause(Part, frozen=True):
     communication: bool = False
     code: Short = ""
     is_own: bool = False
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, code="", is_own=False)
 
 
 class Member(Part, frozen=True):
@@ -144,10 +138,6 @@ class MemberLost(Message, frozen=True):
     replacement: Short = ""
     node: Short = ""
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, cause=self.cause.for_first_release())
-
 
 class MemberFaulted(Message, frozen=True):
     """A worker tells the lighthouse, through its agent, that an exception has ended its function.
@@ -169,10 +159,6 @@ class MemberFaulted(Message, frozen=True):
 
     A stalled member may just be waiting for another one, so a stall is a fault only when all members report it.
     """
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, cause=self.cause.for_first_release())
 
 
 class StoreLost(Message, frozen=True):

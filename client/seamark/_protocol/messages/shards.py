@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.base import Count, Fraction, Message, Moment, Name, Part, Short, Text
 
@@ -105,10 +104,6 @@ class OpenShards(ShardRequest, frozen=True):
     afresh: Literal["", "consumer", "process"] = ""
     inputs: Short = ""
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without ``inputs``, which release 0.1.0 refuses. That release never resumes a data set."""
-        return replace(self, inputs="")
-
 
 class LeaseShard(ShardRequest, frozen=True):
     """A consumer asks for a shard; if it holds one already, it gets that again.
@@ -125,10 +120,6 @@ class LeaseShard(ShardRequest, frozen=True):
     exact: bool = False
     most: Count = 1
 
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, exact=False, most=1)
-
 
 class CompletedShard(Part, frozen=True):
     """A shard that is done, its lease, and the digest of its result."""
@@ -142,8 +133,7 @@ class CompleteShard(ShardRequest, frozen=True):
     """A consumer has finished a shard. With ``more`` the answer brings the next one, if one is ready.
 
     ``digest``: of the result. ``exact`` and ``most``: as in ``LeaseShard``. ``others`` are done as well, and recorded
-    in the same transaction. The answer says how many of them were ``heard``: none, if the coordinator does not know the
-    field.
+    in the same transaction.
     """
 
     type_id = 82
@@ -156,10 +146,6 @@ class CompleteShard(ShardRequest, frozen=True):
     exact: bool = False
     most: Count = 1
     others: list[CompletedShard] = []
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses: the others are completed one by one."""
-        return replace(self, exact=False, most=1, others=[])
 
 
 class CheckpointShard(ShardRequest, frozen=True):
@@ -175,10 +161,6 @@ class CheckpointShard(ShardRequest, frozen=True):
     lease_id: Count
     progress: Count
     samples: Count = 0
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses: a batch that is done in part is repeated."""
-        return replace(self, samples=0)
 
 
 class FailShard(ShardRequest, frozen=True):
@@ -198,10 +180,6 @@ class FailShard(ShardRequest, frozen=True):
     text: Text = ""
     start: Count = 0
     stop: Count = 0
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, start=0, stop=0)
 
 
 class ReleaseShard(ShardRequest, frozen=True):
@@ -233,10 +211,6 @@ class ReportFailure(Message, frozen=True):
     start: Count = 0
     stop: Count = 0
 
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, start=0, stop=0)
-
 
 class ShardAnswer(Message, frozen=True):
     """The coordinator answers a request of a consumer, when the result is durable.
@@ -244,7 +218,7 @@ class ShardAnswer(Message, frozen=True):
     ``kind``: opened; leased (``lease``); recorded; stale (the lease has ended, and its work does not count); wait (all
     shards are leased: the consumer gets a lease as soon as one is free); done (no shard is left); drain (the node is
     drained: no more leases); refused (``reason`` says why). ``further``: more leases, if ``most`` allows them.
-    ``heard``: how many of ``others`` were recorded. ``ended``: which of their leases had ended.
+    ``ended``: the leases of a ``CompleteShard`` and of its ``others`` that had ended.
     """
 
     type_id = 87
@@ -256,7 +230,6 @@ class ShardAnswer(Message, frozen=True):
     lease: ShardLease | None = None
     reason: Text = ""
     further: list[ShardLease] = []
-    heard: Count = 0
     ended: list[Count] = []
 
 
@@ -369,10 +342,6 @@ class Decisions(Message, frozen=True):
     job: Name
     now: Moment
     decisions: list[ShardDecision]
-
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, decisions=[replace(decision, unix=-1.0) for decision in self.decisions])
 
 
 class DatasetStatus(Part, frozen=True):

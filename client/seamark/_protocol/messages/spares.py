@@ -34,7 +34,7 @@ class KeepWarm(Message, frozen=True):
 
 
 class WarmReport(Message, frozen=True):
-    """An agent tells the coordinator of all its warm jobs: after each change, and after each ``Welcome.tell_warm``.
+    """An agent tells the coordinator of all its warm jobs: after each change, and after each ``Welcome``.
 
     A job is listed as failed once, and then no more. ``staying``: the node drains, and the ranks of these jobs keep
     running until they are told to move.

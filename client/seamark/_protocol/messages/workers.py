@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Self
+from typing import Annotated
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from seamark._protocol.messages.base import (
     Count,
@@ -37,6 +36,17 @@ class WorkerHello(Message, frozen=True):
     incarnation: Name
     pid: Count
     wrapped: bool
+
+
+class RankLaunched(Message, frozen=True):
+    """A rank that a worker has launched tells the agent that it is listed on the worker's progress page."""
+
+    type_id = 18
+    direction = "worker -> agent"
+    answer = "Acknowledged"
+    job: Name
+    member: Name
+    incarnation: Name
 
 
 class WorkerStarted(Message, frozen=True):
@@ -163,10 +173,6 @@ class JobProgress(Message, frozen=True):
     between_loops: bool = False
     stalls: dict[str, list[Stall]] = {}
 
-    def for_first_release(self) -> Self:
-        """The message without the fields that release 0.1.0 refuses."""
-        return type(self)(self.job, self.step, self.checkpoint)
-
 
 class Stamps(Part, frozen=True):
     """When one worker passed the steps of a restart, in monotonic seconds of its host; -1.0: not observed."""
@@ -189,12 +195,6 @@ class Stamps(Part, frozen=True):
     """The number of finished steps in the restored state; -1 if unknown."""
     pause: Duration = 0.0
     """Seconds from the last step before the restart to the first one after it; 0 if the rank's host can't tell."""
-
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return type(self)(
-            self.told, self.aborted, self.left, self.joined, self.answered, self.group_ready, self.first_step
-        )
 
 
 class Joined(Part, frozen=True):
@@ -240,16 +240,9 @@ class Timeline(Message, frozen=True):
     whereabouts: Whereabouts | None = None
     plain_loop: bool = False
 
-    def for_first_release(self) -> Self:
-        """Returns a copy without the fields that release 0.1.0 refuses."""
-        return replace(self, stamps=self.stamps.for_first_release(), plain_loop=False)
-
 
 class SharedState(Message, frozen=True):
-    """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
-
-    Version 0 is no shared state, but the form that a ``RankReport`` has for releases up to 0.6.0 (``legacy.py``).
-    """
+    """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost."""
 
     type_id = 27
     direction = "worker -> agent -> coordinator"
@@ -258,13 +251,6 @@ class SharedState(Message, frozen=True):
     incarnation: Name
     version: Count
     text: SharedText
-    notice: Text = ""
-    """The text of a ``Note``."""
-    hardware_fault: Text = ""
-    """The evidence of a ``HardwareReport``."""
-
-    def for_first_release(self) -> Self:
-        return replace(self, notice="", hardware_fault="")
 
 
 class MemberStuck(Message, frozen=True):
@@ -291,9 +277,6 @@ class AbortJob(Message, frozen=True):
     reason: Text
     code: Short = ""
     options: tuple[Given, ...] = ()
-
-    def for_first_release(self) -> Self:
-        return replace(self, code="", options=())
 
 
 class JobAborted(Message, frozen=True):

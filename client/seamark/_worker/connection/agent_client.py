@@ -12,14 +12,10 @@ from typing import Any
 
 import zmq
 
-from seamark._base.environment import TAKES_REPORTS, WorkerEnvironment
-from seamark._protocol import legacy, sockets
+from seamark._base.environment import WorkerEnvironment
+from seamark._protocol import sockets
 from seamark._protocol.codec import ProtocolError, decode, encode
 from seamark._protocol.messages import Acknowledged, Message
-from seamark._protocol.messages.reports import RankReport
-
-_agent_is_older = False
-"""Whether an agent that takes no ``RankReport`` has replaced the one that started this process."""
 
 
 class Outbox:
@@ -74,8 +70,6 @@ class AgentClient:
         outbox: Outbox | None = None,
         on_unreadable: Callable[[ProtocolError], None] = lambda error: None,
     ) -> None:
-        self.is_first_release = False
-        """Whether the last message came from an agent of release 0.1.0."""
         self._on_unreadable = on_unreadable
         self._owns_context = context is None
         with ExitStack() as on_error:
@@ -105,9 +99,8 @@ class AgentClient:
         """The next readable message; None if none has arrived."""
         while (received := sockets.receive_with_frame(self._socket)) is not None:
             frames, last = received
-            self.is_first_release = not legacy.takes_new_fields(sockets.release_of(last))
             try:
-                return decode(frames)
+                return decode(frames, sockets.release_of(last))
             except ProtocolError as error:
                 self._on_unreadable(error)
         return None
@@ -132,29 +125,6 @@ def deliver(worker: WorkerEnvironment, message: Message, timeout_ms: int) -> boo
         zmq.Context() as context,
         closing(AgentClient(worker.address, secrets.token_hex(8), context=context)) as agent,
     ):
-        if isinstance(message, RankReport):
-            return _deliver_report(agent, worker, message, timeout_ms)
-        if TAKES_REPORTS not in os.environ:
-            # The agent may be of release 0.1.0. A coordinator finds the code of an abort in its text.
-            message = message.for_first_release()
-        return _send_with_receipt(agent, worker, message, timeout_ms)
+        agent.send(message)
+        return agent.wait(timeout_ms) and isinstance(agent.receive(), Acknowledged)
     return None
-
-
-def _send_with_receipt(agent: AgentClient, worker: WorkerEnvironment, message: Message, timeout_ms: int) -> bool:
-    agent.send(message)
-    agent.send(legacy.receipt_request(worker.job, worker.member, worker.incarnation))
-    return agent.wait(timeout_ms)
-
-
-def _deliver_report(agent: AgentClient, worker: WorkerEnvironment, report: RankReport, timeout_ms: int) -> bool:
-    """Sends a report in the form that the agent takes. Returns whether it has arrived."""
-    global _agent_is_older
-    if TAKES_REPORTS in os.environ and not _agent_is_older:
-        if not _send_with_receipt(agent, worker, report, timeout_ms):
-            return False
-        # An agent that has understood the report acknowledges it before it sends the receipt.
-        if isinstance(agent.receive(), Acknowledged):
-            return True
-        _agent_is_older = True
-    return _send_with_receipt(agent, worker, legacy.as_shared_state(report), timeout_ms)

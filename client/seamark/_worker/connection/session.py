@@ -117,8 +117,6 @@ class Session:
         self._pending: Join | Complete | None = None
         self._closing = False
         self._ended_iteration: int | None = None
-        self._first_release = True
-        """Whether the agent is of release 0.1.0; assumed until it has answered."""
         self.hung = -1
         """The last iteration that a hang has ended."""
         self.raised = -1, ""
@@ -177,8 +175,7 @@ class Session:
     def faulted(self, iteration: int, cause: Cause, at: float) -> None:
         """Report that the function has raised. The report has been sent when this returns."""
         self._sent.clear()
-        message = MemberFaulted(*self._me, iteration, cause, at)
-        self._post(message.for_first_release() if self._first_release else message)
+        self._post(MemberFaulted(*self._me, iteration, cause, at))
         self._sent.wait(HAND_OVER)
 
     def stuck(self) -> None:
@@ -187,13 +184,11 @@ class Session:
 
     def timeline(self, ended_iteration: int, iteration: int, stamps: Stamps) -> None:
         """Report the times of a restart."""
-        timeline = Timeline(*self._me, ended_iteration, iteration, stamps)
-        self._post(timeline.for_first_release() if self._first_release else timeline)
+        self._post(Timeline(*self._me, ended_iteration, iteration, stamps))
 
     def tell_whereabouts(self, iteration: int, whereabouts: Whereabouts) -> None:
         """Report where this rank is when a hang ends the iteration."""
-        if not self._first_release:
-            self._post(Timeline(*self._me, iteration, iteration, Stamps(), whereabouts))
+        self._post(Timeline(*self._me, iteration, iteration, Stamps(), whereabouts))
 
     def share(self, version: int, text: str) -> None:
         """Report a change of the job's shared state."""
@@ -205,8 +200,7 @@ class Session:
         code, options = advice_of(abort)
         # Otherwise the end of this process may overtake the reason.
         if not hand_over(AbortJob, reason=sentence, code=code, options=options):
-            message = AbortJob(*self._me, sentence, code, options)
-            self._post(message.for_first_release() if self._first_release else message)
+            self._post(AbortJob(*self._me, sentence, code, options))
 
     def close(self) -> None:
         """Send what is left and end the thread. Its socket and descriptors are closed when this returns.
@@ -276,7 +270,6 @@ class Session:
                     repeat_at = time.monotonic() + REPEAT_INTERVAL
                 self._sent.set()
                 while (message := agent.receive()) is not None:
-                    self._first_release = agent.is_first_release
                     self._handle(message)
             if self._ended_iteration is not None and self._on_failure(self._ended_iteration):
                 self._ended_iteration = None

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from seamark._base.job_settings import DEADLOCK_TIMEOUT, IDLE_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
+from seamark._base.job_settings import DEADLOCK_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._worker.activity.progress import Timeouts
 from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP
 
@@ -31,16 +31,12 @@ class StallSettings(NamedTuple):
 
     @classmethod
     def read(cls, environ: Mapping[str, str]) -> StallSettings:
-        """Reads the settings. ``SEAMARK_IDLE_TIMEOUT`` stands in for the first two, and its ``none`` for all three.
+        """Reads the settings.
 
         Raises:
             ValueError: a variable is invalid.
         """
-        idle = IDLE_TIMEOUT.read(environ)
-        deadlock = DEADLOCK_TIMEOUT.read(environ)
-        wait = WAIT_TIMEOUT.read(environ)
-        step = STEP_TIMEOUT.read(environ)
-        return cls(idle if deadlock is None else deadlock, idle if wait is None else wait, 0.0 if idle == 0 else step)
+        return cls(DEADLOCK_TIMEOUT.read(environ), WAIT_TIMEOUT.read(environ), STEP_TIMEOUT.read(environ))
 
 
 class Pauses:

@@ -14,7 +14,7 @@ IDLE, STEP, HARD, GRACE = 60.0, 3600.0, 90.0, 5.0
 """The default timeouts, in seconds."""
 MORE_TIME = (
     "put the line into `with seamark.section(NAME, timeout=SECONDS):`, "
-    "or raise SEAMARK_IDLE_TIMEOUT (with seamark.Wrapper: idle_timeout)"
+    "or raise SEAMARK_WAIT_TIMEOUT (with seamark.Wrapper: idle_timeout)"
 )
 """The fix that messages suggest for slow work that looks like a hang."""
 

@@ -22,7 +22,7 @@ import msgspec
 from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, WORKER
 from seamark._base.marks import mark_on
 from seamark._base.proc import stat_fields
-from seamark._protocol import legacy
+from seamark._protocol.messages import RankLaunched
 from seamark._worker.activity import progress
 from seamark._worker.activity.canaries import forget_worker_page
 from seamark._worker.activity.progress import PROGRESS_FD, ListedRank, ProgressPage
@@ -205,7 +205,7 @@ def _join(worker: Worker) -> str:
         page.launched = [*listed, ListedRank(os.getpid(), own_page, rank)]
     forget_worker_page()
     # The agent reads the list before it answers.
-    hand_over(legacy.receipt_request)
+    hand_over(RankLaunched)
     os.register_at_fork(after_in_child=_forget)
     if rank == 0 and number > 1:
         tell_user(IN_TURN)

@@ -71,7 +71,7 @@ class CodeChecks:
     def heard(self, message: Message) -> None:
         """Handles the coordinator's ``Welcome`` and ``CodeAccepted`` messages."""
         if isinstance(message, Welcome):
-            self._coordinator_checks = message.tell_code
+            self._coordinator_checks = True
             for name, each in self._jobs.items():
                 each.sources_size = -1
                 self.look(name)

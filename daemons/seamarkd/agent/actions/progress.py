@@ -106,7 +106,7 @@ class ProgressReader:
         """
         if not isinstance(message, Welcome):
             return
-        self._finder.coordinator_judges = message.tell_stalls
+        self._finder.coordinator_judges = True
         for name, running in self._jobs.items():
             if running.stepped_at is not None:
                 self._tell(JobProgress(name, {}, {}, stepped_ago=time.monotonic() - running.stepped_at))

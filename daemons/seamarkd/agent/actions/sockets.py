@@ -19,27 +19,21 @@ from msgspec.structs import replace
 from seamark._base.timers import next_beat
 from seamark._protocol.authority import Refusal, refusal
 from seamark._protocol.keys import Key
-from seamark._protocol.legacy import as_shared_state, takes_new_fields
 from seamark._protocol.messages import (
     ANSWER_EVERY,
-    AbortJob,
     Beat,
     BeatAnswer,
     Event,
     EventBeat,
     JobSpec,
     Join,
-    MemberFaulted,
-    MemberLost,
     Message,
     NodeGpus,
     NodeHello,
     NodeRefusals,
-    RankReport,
     Refused,
     Snapshot,
     SnapshotRequest,
-    Timeline,
     Welcome,
 )
 from seamark._protocol.sockets import check_address, connect, make_socket
@@ -117,13 +111,6 @@ class AgentSockets:
         """Whether the lighthouse was told that this node drains."""
         self._answered = 0
         """Sequence number of the latest heartbeat that the coordinator has answered."""
-        self._first_release = True
-        """Whether the coordinator is of release 0.1.0. True until it says otherwise."""
-        self._is_lighthouse_first = True
-        """Whether the lighthouse is of release 0.1.0. True until it says otherwise."""
-        self._release_known = False
-        self._takes_reports = False
-        """Whether the coordinator has said that it takes ``RankReport``."""
         self._missed_news: set[str] = set()
         """Jobs with a worker that could not be sent a failure event."""
         self._hello: NodeHello | None = None
@@ -147,9 +134,6 @@ class AgentSockets:
             Channel(self._connect(context, coordinator), self._on_coordinator, server=coordinator, one_leader=True)
             if coordinator
             else None
-        )
-        self._disconnects = (
-            self._coordinator.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) if self._coordinator else None
         )
         subscriber = make_socket(context, zmq.SUB)
         subscriber.subscribe(b"")
@@ -175,9 +159,7 @@ class AgentSockets:
             raise NotThisHostError(f"{host} is not an address of this host ({error.strerror or error})") from None
         name, port = self._probe_server.sockets[0].getsockname()[:2]
         probe = f"tcp://[{name}]:{port}" if ":" in name else f"tcp://{name}:{port}"
-        self._hello = NodeHello(
-            self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus, takes_own_slots=True
-        )
+        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus)
         self._introduce_to(self._lighthouse)
         self.repeat(self._tick)
         self.repeat(self._beat)
@@ -191,9 +173,6 @@ class AgentSockets:
             timer.cancel()
         if self._probe_server is not None:
             self._probe_server.close()
-        if self._coordinator is not None and self._disconnects is not None and not self._disconnects.closed:
-            self._coordinator.socket.disable_monitor()
-            self._disconnects.close(linger=0)
         for channel in (self._workers, self._lighthouse, self._coordinator, self._events):
             if channel is not None:
                 channel.close()
@@ -211,20 +190,11 @@ class AgentSockets:
 
     def send_to_lighthouse(self, message: Message) -> None:
         """Sends a message to the lighthouse."""
-        if self._is_lighthouse_first and isinstance(message, MemberLost | MemberFaulted | AbortJob):
-            message = message.for_first_release()
         self._lighthouse.send(message)
 
     def send_to_coordinator(self, message: Message) -> None:
         """Sends a message to the coordinator, if the job has one."""
         if self._coordinator is not None:
-            self._take_disconnects()
-            if self._first_release and isinstance(message, Timeline) and message.whereabouts is not None:
-                return
-            if isinstance(message, RankReport) and not self._takes_reports:
-                message = as_shared_state(message)
-            if self._first_release:
-                message = message.for_first_release()
             self._coordinator.send(message)
 
     def send_to_worker(self, incarnation: str, message: Message) -> None:
@@ -233,8 +203,6 @@ class AgentSockets:
 
     def send_to_job(self, job: str, message: Message) -> None:
         """Sends a message to all workers of a job that listen for failures."""
-        # Workers need no codes of causes, and those of release 0.1.0 would refuse them.
-        message = message.for_first_release()
         for incarnation in self._core.node.listening(job):
             if not self._workers.send(message, incarnation.encode()):
                 # The worker has not connected to this agent yet, and asks for nothing while it trains.
@@ -280,12 +248,7 @@ class AgentSockets:
             return
         node = self._core.node
         hello = replace(self._hello, draining=node.draining, unhealthy=node.unhealthy, told_jobs=told_jobs)
-        if daemon is self._lighthouse:
-            daemon.send(hello.for_first_release())
-        elif self._release_known or hello.gpus is None:
-            # Release 0.1.0 refuses GPUs, and a later one would start jobs without them. So a node with GPUs waits for
-            # the answer to its first beat, which shows the release and asks for this introduction.
-            self.send_to_coordinator(hello)
+        daemon.send(hello)
 
     # --- receiving -----------------------------------------------------------------------------------------
 
@@ -296,8 +259,6 @@ class AgentSockets:
 
     def _on_lighthouse(self, route: bytes, message: Message) -> None:
         self.lighthouse_heard_at = self._loop.time()
-        if isinstance(message, BeatAnswer | Welcome):
-            self._is_lighthouse_first = not takes_new_fields(self._lighthouse.sender_release)
         match message:
             case BeatAnswer(known=True):
                 pass
@@ -322,13 +283,8 @@ class AgentSockets:
     def _on_coordinator(self, route: bytes, message: Message) -> None:
         if self.local_command is not None:
             message = with_local_command(self.local_command, message)
-        if isinstance(message, BeatAnswer | Welcome) and self._coordinator is not None:
-            self._heard_release(self._coordinator.sender_release)
         if isinstance(message, BeatAnswer):
             self._answered = max(self._answered, message.sequence)
-        if isinstance(message, Welcome):
-            self._take_disconnects()
-            self._takes_reports = message.takes_reports
         match message:
             case BeatAnswer(known=False):
                 # After an outage, there is an answer to each beat that was on its way.
@@ -348,20 +304,6 @@ class AgentSockets:
         for listener in self.on_coordinator:
             listener(message)
         self._perform(self._core.from_coordinator(time.monotonic(), message))
-
-    def _take_disconnects(self) -> None:
-        """Forgets what a coordinator that has gone takes. Reports wait for the next one, which may be older."""
-        while self._disconnects is not None and not self._disconnects.closed and self._disconnects.poll(0):
-            self._disconnects.recv_multipart()
-            self._takes_reports = False
-
-    def _heard_release(self, release: str) -> None:
-        was_first, self._first_release = self._first_release, not takes_new_fields(release)
-        self._release_known = True
-        if was_first and not self._first_release:
-            # This coordinator may have got an introduction without the fields that release 0.1.0 refuses.
-            self._introduced_at = time.monotonic()
-            self._introduce_to(self._coordinator)
 
     def _not_allowed(self, refused: Refused) -> None:
         if refused.job and self._coordinator is not None:

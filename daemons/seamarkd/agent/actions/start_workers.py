@@ -301,7 +301,6 @@ def environment(
         names.NODE: slot.node,
         names.STORE: f"{roster.master_addr}:{roster.store.port}",
         names.MIN_WORLD_SIZE: str(roster.min_members),
-        names.TAKES_REPORTS: "1",
     }
     if names.VIRTUAL_LOCAL_RANK in spec.env:
         env["LOCAL_RANK"] = "0"

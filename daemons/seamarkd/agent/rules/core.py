@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE
-from seamark._protocol import legacy
 from seamark._protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -30,6 +29,7 @@ from seamark._protocol.messages import (
     ProbeNodes,
     QuorumAnswer,
     QuorumReset,
+    RankLaunched,
     RankReport,
     ReadLog,
     Refused,
@@ -111,7 +111,7 @@ class Agent:
             case StopWorkers():
                 return self.stops.ordered(message)
             case Welcome():
-                return self.spares.welcomed(listens=message.tell_warm)
+                return self.spares.welcomed(listens=True)
             case KeepWarm():
                 return self.spares.keep_warm(message)
             case WarmOrder():
@@ -216,12 +216,17 @@ class Agent:
                 return [ToLighthouse(message)]
             case MemberStuck():
                 return self.workers.stuck(now, incarnation, message)
-            case RankReport():
+            case RankReport() | AbortJob():
                 return [ToCoordinator(message), ToWorker(incarnation, Acknowledged(0))]
+            case RankLaunched():
+                # The rank waits for the answer, so that it is watched before its first step.
+                is_ours = self.node.find(message.job, message.incarnation) is not None
+                watch = [WatchWorker(message.job, message.incarnation)] if is_ours else []
+                return [*watch, ToWorker(incarnation, Acknowledged(0))]
             case SharedState():
-                return [ToCoordinator(legacy.in_present_form(message))]
-            case Timeline() | AbortJob():
-                if isinstance(message, Timeline) and message.whereabouts is not None:
+                return [ToCoordinator(message)]
+            case Timeline():
+                if message.whereabouts is not None:
                     self.sessions.explain(incarnation.partition(PLAIN_LOOP_ROUTE)[0], message.ended_iteration)
                 return [ToCoordinator(message)]
             case ShardRequest() | ShardsRequest() | ReportFailure():
@@ -235,10 +240,7 @@ class Agent:
         found = self.node.find(hello.job, hello.incarnation)
         if found is None or incarnation != hello.incarnation or found[1].member != hello.member:
             sentence = _not_ours(hello.member, hello.incarnation)
-            refusal = ToWorker(incarnation, Refused(0, "UNKNOWN_MEMBER", sentence, hello.job, hello.member))
-            # A rank below a launcher waits for this answer, so that it is watched before its first step.
-            is_below = found is not None and found[1].process.pid not in (0, hello.pid)
-            return [WatchWorker(hello.job, hello.incarnation), refusal] if is_below else [refusal]
+            return [ToWorker(incarnation, Refused(0, "UNKNOWN_MEMBER", sentence, hello.job, hello.member))]
         wrapped = self.wrapped(hello.job, incarnation) if hello.wrapped else []
         return [*wrapped, WatchWorker(hello.job, incarnation), ToWorker(incarnation, Welcome(0))]
 

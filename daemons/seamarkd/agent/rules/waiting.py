@@ -11,10 +11,11 @@ from collections.abc import Collection
 
 from msgspec import Struct
 
-from seamark._base.job_settings import SAVE_WHILE_WAITING
 from seamarkd.agent.rules.effects import Effect, SaveWhileWaiting
 from seamarkd.agent.rules.state import Node
 
+SAVE_AFTER = 5.0
+"""Seconds of waiting after which the snapshots are saved. Most shorter silences end by themselves."""
 OVER_AFTER = 3.0
 """Seconds without news of a wait after which it is over. The wait for a replacement follows that for a silent host."""
 MASTER_SILENT = 2.0
@@ -52,7 +53,7 @@ class Waiting:
             if (job := self._node.jobs.get(name)) is not None and not job.ended and not job.warm:
                 wait = self._waits.setdefault(name, JobWait(now, now))
                 wait.confirmed_at = now
-                if not wait.saves and now - wait.since >= SAVE_WHILE_WAITING.read_or_default(job.spec.env):
+                if not wait.saves and now - wait.since >= SAVE_AFTER:
                     wait.saves = True
                     effects.append(SaveWhileWaiting(name, waits=True))
         for name in [name for name, wait in self._waits.items() if now - wait.confirmed_at > OVER_AFTER]:

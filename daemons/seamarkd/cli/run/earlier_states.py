@@ -30,7 +30,6 @@ from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.files import names_in
 from seamark._objects import bucket, credentials
 from seamark._objects.locations import any_store, store_at
-from seamark._protocol.legacy import takes_new_fields
 from seamark._protocol.messages import FollowJob, FoundStates, JobSpec, SaveReport
 from seamarkd.cli import job_history
 from seamarkd.cli.run import earlier_runs
@@ -105,7 +104,7 @@ class EarlierStates:
         """Tells the user and the coordinator what has been read, once. Call it whenever the job's status is shown."""
         self._print()
         states = self._findings.states
-        if states is None or self._is_sent or not takes_new_fields(coordinator.release):
+        if states is None or self._is_sent:
             return
         self._is_sent = True
         saves = [SaveReport(_sendable(place), step, found=True) for place, step in states.items()]

@@ -13,7 +13,6 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
-import click
 from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
@@ -23,7 +22,6 @@ from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._protocol.codec import ProtocolError
-from seamark._protocol.legacy import takes_new_fields
 from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     SILENT_HOST,
@@ -45,7 +43,7 @@ from seamark._protocol.messages import (
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
-from seamarkd.cli.run.job_signals import JobSignals, ctrl_c_interrupts
+from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import (
@@ -89,8 +87,6 @@ LOG_TAIL = "last lines of the failed rank's log:"
 CTRL_Z = "Ctrl-Z stops only this command: the training continues"
 UNWATCHED = ", but no failure is handled until you enter fg or bg"
 PIDS_SHOWN = 64
-MAX_ARGUMENTS_0_1_0 = 10_000
-"""The max number of arguments that a 0.1.0 coordinator accepts. It drops a job with more, without replying."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -185,45 +181,29 @@ class Follower:
         """
         self._command = Command(sys.argv, len(spec.argv) - (spec.argv[0] == PROGRAM))
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
-        self._signals.save_timeout, self._signals.interrupts = (
-            SAVE_TIMEOUT.read_or_default(spec.env),
-            ctrl_c_interrupts(spec.env),
-        )
+        self._signals.save_timeout = SAVE_TIMEOUT.read_or_default(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
-        try:
-            return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
-        except UnreachableError as error:
-            if len(spec.argv) <= MAX_ARGUMENTS_0_1_0:
-                raise
-            limit = f"a coordinator of Seamark 0.1.0 takes at most {MAX_ARGUMENTS_0_1_0:,} arguments"
-            raise UnreachableError(f"{error}; {limit}, this job has {len(spec.argv):,}") from None
+        return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
 
     def _submit(self, spec: JobSpec, resume: Resume, copies: str, host: str) -> JobStatus:
         with first_request(spec.max_nodes):
             cluster = self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
         self._has_own_cluster = bool(cluster.incarnation)
-        newer = takes_new_fields(self._coordinator.release)
-        if not newer and (resume == "always" or copies):
-            raise RefusedError("the coordinator has release 0.1.0, which can't continue an earlier run: upgrade it")
         self._prepare_output()
         submit = partial(
             SubmitJob,
             spec=spec,
             submission=self.submission,
-            resume=resume if newer else "",
+            resume=resume,
             books=copies,
-            host=host if newer else "",
-            submitter=user_name(os.geteuid()) if newer else "",
+            host=host,
+            submitter=user_name(os.geteuid()),
             history=self.history,
         )
-        return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT if newer else ANSWER_TIMEOUT)
+        return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT)
 
     def attach(self) -> int:
         """Follows a job that another command submitted; returns the command's exit code."""
-        try:
-            self._signals.interrupts = ctrl_c_interrupts(os.environ)
-        except ValueError as problem:
-            raise click.UsageError(str(problem)) from None
         return self._to_the_end(self._find_job, "")
 
     def _find_job(self) -> JobStatus:
@@ -233,7 +213,7 @@ class Follower:
 
     def _prepare_output(self) -> None:
         if self._output is not None:
-            self._output.prepare(ask_nodes=takes_new_fields(self._coordinator.release))
+            self._output.prepare()
 
     def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
         previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
@@ -308,8 +288,7 @@ class Follower:
                 ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
                 self._coordinator.send(lambda n: FollowJob(n, self._job))
                 self._ask_for_incidents()
-            older = not takes_new_fields(self._coordinator.release)
-            requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
+            requests, notes = self._signals.due(time.monotonic(), heard_at)
             for request in requests:
                 self._coordinator.send(request)
             for note in notes:

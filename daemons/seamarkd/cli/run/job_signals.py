@@ -8,12 +8,11 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import cast
 
 from msgspec import Struct
 
-from seamark._base import job_settings
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._protocol.messages import (
     INTERRUPTED_BY_USER,
@@ -29,27 +28,17 @@ from seamarkd.common.worker_exits import PREEMPTION_GRACE
 REPEAT_AFTER = 2.0
 """Seconds until a request is repeated if the coordinator has not done it."""
 SECOND_CTRL_C_WITHIN = 5.0
-SAME_CTRL_C_WITHIN = 0.1
-"""Seconds within which a repeated SIGINT counts as a duplicate.
-
-timeout(1) and other wrappers deliver one SIGINT twice, which must not skip the emergency checkpoint.
-"""
 KILL_AFTER = 2.0
 """Seconds after an interrupt until another Ctrl-C kills the ranks. Many users press it several times out of habit."""
 SHORTEST_GRACE = 0.1
 """The min grace period in seconds. ``--shutdown-timeout 0`` uses it, because 0 in `StopJob` selects the default."""
 MAX_IGNORED = 3
-"""The number of unanswered signal requests, while other replies arrive, after which an agent is assumed too old."""
+"""The number of unanswered signal requests, while other replies arrive, after which the command gives up."""
 SIGTERM = "seamark run received SIGTERM"
 CTRL_C = "Ctrl-C"
 
 Request = Callable[[int], Message]
 """A function that builds a request message from a request number."""
-
-
-def ctrl_c_interrupts(environ: Mapping[str, str]) -> bool:
-    """Returns whether Ctrl-C sends SIGINT to the ranks. Raises a ValueError if the setting is invalid."""
-    return job_settings.CTRL_C.read(environ) == "interrupt"
 
 
 class PendingSignal(Struct):
@@ -85,8 +74,6 @@ class JobSignals:
         self._kill = self._no_save = False
         self._asked = (False, False, False)
         """The values of ``kill``, ``no_save`` and ``master_leaves`` in the last request."""
-        self.interrupts = True
-        """Whether Ctrl-C sends SIGINT. Otherwise it sends SIGTERM, and another one only skips the checkpoint."""
         self.save_timeout = SAVE_TIMEOUT.read_or_default(os.environ)
         """The save timeout in seconds, for display only. The coordinator reads it from the job's environment."""
         self.is_saving = False
@@ -123,50 +110,39 @@ class JobSignals:
             self._interrupted_at, self._no_save = now, True
             return ""
         self._ctrl_c_times = [at for at in self._ctrl_c_times if now - at < SECOND_CTRL_C_WITHIN] + [now]
-        if self._terminal and not (self._is_launcher and self.interrupts) and len(self._ctrl_c_times) < 2:
+        if self._terminal and not self._is_launcher and len(self._ctrl_c_times) < 2:
             return f"press Ctrl-C again within {SECOND_CTRL_C_WITHIN:g} s to stop the job"
         self._interrupted_at = now
-        if not self.interrupts:
-            return ""
         time_left = "the job is stopping" if self.terminated else f"the ranks have {self._save_seconds:g} s to end"
         return f"Ctrl-C: {time_left}. After {KILL_AFTER:g} s, another Ctrl-C kills the ranks"
 
     def _again(self, now: float, before: float) -> str:
-        if not self.interrupts:
-            self._no_save |= now - before >= SAME_CTRL_C_WITHIN
-        elif now - before >= KILL_AFTER:
+        if now - before >= KILL_AFTER:
             was_killed = self._kill
             self._interrupted_at, self._kill = now, True
             self._no_save |= self.is_saving or was_killed
             return "" if was_killed else "Ctrl-C: the ranks are killed"
         return ""
 
-    def due(self, now: float, heard_at: float, *, older: bool = False) -> tuple[list[Request], list[str]]:
+    def due(self, now: float, heard_at: float) -> tuple[list[Request], list[str]]:
         """Requests to send to the coordinator now, and sentences to print.
 
-        ``heard_at`` is the time of the coordinator's last message. An ``older`` coordinator has release 0.1.0, which
-        can neither pass signals on nor give the ranks time to save.
+        ``heard_at`` is the time of the coordinator's last message.
         """
         requests: list[Request] = []
         notes: list[str] = []
-        stop = self._stop(now, older=older)
+        stop = self._stop(now)
         if stop is not None:
             requests.append(stop)
         # A signal may arrive between any two of these lines, so each is checked and removed by itself.
         for name, pending in list(self._signals.items()):
-            if older:
-                del self._signals[name]
-                notes.append(f"{name} was given to no rank: the coordinator is older than this seamark run")
-                continue
             if pending.asked_at is not None:
                 if now < pending.asked_at + REPEAT_AFTER:
                     continue
                 pending.ignored += heard_at > pending.asked_at
             if pending.ignored == MAX_IGNORED:
                 del self._signals[name]
-                notes.append(
-                    f"{name} may not have reached all ranks: an agent does not answer; is it an older release?"
-                )
+                notes.append(f"{name} may not have reached all ranks: an agent does not answer")
                 continue
             pending.asked_at = now
             requests.append(self._signal(name, pending.signal_id))
@@ -189,7 +165,7 @@ class JobSignals:
     def _signal(self, name: UserSignal, signal_id: str) -> Request:
         return lambda n: SignalJob(n, self._job, signal_id, name)
 
-    def _stop(self, now: float, *, older: bool) -> Request | None:
+    def _stop(self, now: float) -> Request | None:
         before = self._stop_asked_at
         kill, no_save = self._kill, self._no_save
         # Ctrl-C ends the commands of all hosts, also after SIGTERM.
@@ -200,11 +176,9 @@ class JobSignals:
         self._stop_asked_at = now
         self._asked = asked
         reason = SIGTERM if self.terminated else CTRL_C
-        if older:
-            return lambda n: StopJob(n, self._job, reason)
-        interrupt = self.interrupts and not self.terminated
+        interrupt = not self.terminated
         # With this flag, the coordinator gives the ranks the job's own time to save.
-        preempted = (self.terminated or interrupt) and self.grace is None
+        preempted = self.grace is None
         grace = PREEMPTION_GRACE if preempted else self.grace or 0.0
         code = OTHER_END if self.terminated else INTERRUPTED_BY_USER
         return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save, interrupt, kill, code, leaves)

@@ -160,9 +160,9 @@ class RankOutput:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._print, name="seamark-rank-output", daemon=True)
 
-    def prepare(self, *, ask_nodes: bool) -> None:
+    def prepare(self) -> None:
         """Skips existing log content, which belongs to an earlier run. Call it before submitting the job."""
-        self._logs.skip_existing(ask_nodes=ask_nodes)
+        self._logs.skip_existing()
 
     def begin(self, status: JobStatus, before_first: Callable[[], None]) -> None:
         """Starts printing. ``before_first`` is called, by another thread, before the first text on the screen."""

@@ -34,7 +34,7 @@ from seamark._base.environment import (
 )
 from seamark._base.job_settings import (
     TRAINER_DIR,
-    checked_settings,
+    check_settings,
 )
 from seamark._base.unknown_variables import unknown_variables
 from seamark._objects.credentials import FIRST_ACCESS
@@ -176,7 +176,7 @@ def worker_environment(
     for warning in unknown_variables(env, VARIABLES):
         click.echo(f"warning: {warning}", err=True)
     try:
-        env |= checked_settings(env)
+        check_settings(env)
     except ValueError as problem:
         raise click.UsageError(str(problem)) from None
     if CHECKPOINT_DIR in env:

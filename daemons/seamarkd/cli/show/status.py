@@ -10,12 +10,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from seamark._protocol.default_addresses import own_addresses
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import running_settings
-from seamarkd.cli.suite.supervisor import NotRunningError, SupervisorRefusedError, supervisor_of
+from seamarkd.cli.suite.supervisor import NotRunningError, supervisor_of
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable, on_loopback
@@ -24,7 +22,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.exit_codes import UNREACHABLE, USAGE
-from seamarkd.remote.addresses import accepts_connections, exposed
+from seamarkd.remote.addresses import exposed
 from seamarkd.remote.client import ask, ask_both, how_to_start
 from seamarkd.standalone_jobs import lighthouse_address_of, running_jobs
 from seamarkd.views.one_job import job_names, narrowed, without_job
@@ -36,10 +34,6 @@ if TYPE_CHECKING:
 REDRAW_INTERVAL = 1.0
 UNFOLDED = 100_000
 """A console width, in characters, large enough that no row wraps."""
-NOT_SAVED = (
-    "seamark: the settings of the running cluster are not saved on this host, so commands for jobs don't find it: run "
-    "scripts/cluster-up.sh again, or seamark up --save with the cluster's variables; the jobs continue"
-)
 CLOCK_FIELDS = frozenset(
     {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
     | {"age", "still_for", "waited_for", "restarts_in"}
@@ -75,7 +69,7 @@ def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: P
       2   neither the coordinator nor the lighthouse answers, or nothing runs here
       64  a cluster or another job runs here, but JOB does not
     """
-    settings = _of_running_suite(load(config, os.environ, {}))
+    settings = load(config, os.environ, {})
     if watch:
         _watch(settings, job, verbose=verbose, as_json=as_json)
     coordinator, lighthouse, report = look(settings, job)
@@ -93,29 +87,6 @@ def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: P
         else:
             click.echo(unfolded(console, draw(report, verbose=verbose)))
     return report.code
-
-
-def _of_running_suite(settings: Settings) -> Settings:
-    """Returns the settings of the running daemons if no address is configured and they use a network address.
-
-    Otherwise returns ``settings``. In release 0.1.0, ``cluster-up.sh`` saved no settings and only passed them to the
-    daemons as environment variables. ``load`` never adopts a network address from there, because jobs would be
-    submitted to it. A status query is harmless.
-    """
-    address = settings.coordinator.address
-    if not address.startswith("ipc://") or accepts_connections(address):
-        return settings
-    if address != own_addresses(settings.run_directory)["coordinator.address"]:
-        return settings
-    try:
-        with supervisor_of(settings) as supervisor:
-            running = running_settings(supervisor)
-    except (NotRunningError, SupervisorRefusedError):
-        return settings
-    if on_loopback(connectable(running.coordinator.address)):
-        return settings
-    click.echo(NOT_SAVED, err=True)
-    return running
 
 
 def unfolded(console: Console, report: Group) -> str:

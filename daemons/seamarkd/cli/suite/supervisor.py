@@ -175,7 +175,7 @@ def supervisor_of(settings: Settings) -> Supervisor:
     try:
         at_socket.pid()
     except NotRunningError:
-        for pid, environ in supervisord_of(run, settings.state_directory):
+        for pid, environ in supervisord_of(run):
             with contextlib.suppress(psutil.NoSuchProcess):
                 return _at(Path(environ["SEAMARK_RUN"]), psutil.Process(pid))
     return at_socket

@@ -18,7 +18,6 @@ from seamark._base.system_calls import why_unsupported
 from seamark._protocol.authority import KeyRole
 from seamark._protocol.interfaces import PEER, bracketed, each_address
 from seamark._protocol.messages import CoordinatorStatus, NodeStatus
-from seamark._protocol.own_cluster import SOCKETS_VARIABLE
 from seamark._protocol.setting_sources import named_file
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.checks.database import database
@@ -409,7 +408,6 @@ def _environment(
         "SEAMARK_BIN": str(Path(sys.executable).parent),
         "SEAMARK_AGENTS": str(agents),
         "SEAMARK_PROGRAMS": " ".join(f"programs/{role}.conf" for role in roles),
-        SOCKETS_VARIABLE: "private",
     }
     if named := named_file(config, os.environ):
         environment["SEAMARK_CONFIG"] = str(named.absolute())

@@ -39,8 +39,6 @@ class OpenJob(Struct):
     shards: SavedShards | None = None
     rosters: dict[str, Roster] = field(default_factory=dict)
     """The roster that each node's agent has reported."""
-    mute: dict[str, set[str]] = field(default_factory=dict)
-    """Running members by node, for nodes whose agent is too old to report a roster."""
     user: str = ""
     left_alone: str = ""
     """Why the coordinator does not control this job."""
@@ -93,8 +91,7 @@ def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
             return Decision("leave", "no node that knows where all ranks are has answered")
     if not runs:
         return Decision("ended", f", and {listed(missing)} did not answer" if missing else "")
-    if newest is None or job.mute:
-        return Decision("leave", f"the agent of {listed(sorted(job.mute))} is too old to tell which ranks it has")
+    assert newest is not None  # ranks run, so a node has told its roster
     if any(
         (roster.submission, roster.generation) != (newest.submission, newest.generation)
         for roster in job.rosters.values()
@@ -124,14 +121,11 @@ def _gone(job: OpenJob, newest: Roster) -> list[str]:
 
 def present_members(job: OpenJob) -> set[str]:
     """Returns the members that have a running worker, according to the nodes' reports."""
-    return {member for roster in job.rosters.values() for member in roster.present}.union(*job.mute.values())
+    return {member for roster in job.rosters.values() for member in roster.present}
 
 
 def assigned_gpus(job: OpenJob) -> dict[str, list[str]]:
-    """Returns the job's GPUs by node.
-
-    Each node's report is used for its own GPUs only, because older agents report no GPUs.
-    """
+    """Returns the job's GPUs by node. Most nodes of a large job know only their own."""
     known = newest_roster(job) or job.record
     told = {node: roster.gpus[node] for node, roster in job.rosters.items() if node in roster.gpus}
     return (known.gpus if known is not None else {}) | told

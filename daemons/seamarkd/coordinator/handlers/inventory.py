@@ -30,7 +30,6 @@ from seamark._protocol.messages import (
     SignalJob,
     SnapshotRequest,
     StopJob,
-    StopWorkers,
     WorkerExited,
     WorkerStarted,
 )
@@ -49,7 +48,7 @@ from seamarkd.coordinator.handlers.adoption import (
 )
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.nodes import Nodes
-from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster
+from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.coordinator.model.jobs.record import JobRecord
@@ -124,7 +123,6 @@ class Inventory:
         job = self.jobs.get(roster.job) or self._unknown(now, known, roster, user)
         if job.user == user:
             job.rosters[node] = roster
-            job.mute.pop(node, None)  # the agent was upgraded
             self._put(roster.job, job)
         return []
 
@@ -163,15 +161,6 @@ class Inventory:
             return []
         return self._cluster.stop_leftovers(known, node)
 
-    def _started(self, now: float, route: bytes, report: WorkerStarted) -> None:
-        """Records a running worker from an older agent, which reports its workers but no rosters."""
-        node = self._cluster.node_at(route)
-        if node is None or not self._cluster.has_told(now, node) or self._cluster.nodes[node].told_jobs:
-            return
-        job = self.jobs.get(report.job) or OpenJob(now, user=self._cluster.nodes[node].user)
-        job.mute.setdefault(node, set()).add(report.member)
-        self._put(report.job, job)
-
     # --- what others ask -------------------------------------------------------------------------------------
 
     def concerns(self, now: float, message: Message, name: str) -> bool:
@@ -192,8 +181,6 @@ class Inventory:
 
     def handle(self, now: float, route: bytes, message: Any) -> list[Effect]:
         """Handles a message about an undecided or unmanaged job. Senders that get no answer retry."""
-        if isinstance(message, WorkerStarted):
-            self._started(now, route, message)
         job = self.jobs.get(message.job)
         if job is None:
             return []
@@ -215,18 +202,12 @@ class Inventory:
         """Removes an exited rank from an unmanaged job."""
         for node, roster in job.rosters.items():
             job.rosters[node] = replace(roster, present=[name for name in roster.present if name != member])
-        for members in job.mute.values():
-            members.discard(member)
         self._put(name, job)
 
     def _stop(self, now: float, route: bytes, job: OpenJob, request: StopJob) -> list[Effect]:
         """Cancels an undecided or unmanaged job, which may still be running on its nodes."""
-        if newest_roster(job) is None and job.record is None:
-            order = StopWorkers(0, request.job, 0, STOP_GRACE, final=True)
-            stops = [effect for node in job.mute for effect in self._cluster.to_node(node, order)]
-            return [*stops, Send(route, self._status(now, request.job, job, request.request))]
         taken = self._take(now, request.job, job, replace(adopted(job, now), state="RUNNING"))
-        taken.places.former_nodes |= job.rosters.keys() | job.mute.keys()
+        taken.places.former_nodes |= job.rosters.keys()
         code = request.code or coded_stop(request.reason)
         ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}", code=code)
         return [*ended, Send(route, status(taken, now, request.request))]
@@ -342,8 +323,6 @@ class Inventory:
                 self._cluster.reserved_gpus[name] = list(uses)
                 for slot in known.slots:
                     places[slot.node] = places.get(slot.node, 0) + 1
-            for node, members in job.mute.items():
-                places[node] = max(places.get(node, 0), len(members))
         if places:
             self._cluster.reserved[name] = places
         else:

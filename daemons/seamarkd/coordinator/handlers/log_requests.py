@@ -24,7 +24,6 @@ PATIENCE = 0.9
 """Seconds after which a retried request is answered without the silent nodes. Clients retry after one second."""
 OPEN = 1_000
 """Maximum number of pending requests. The oldest are dropped first, and their clients retry."""
-FIRST_RELEASE = "its agent has release 0.1.0, which can't show its logs to other hosts: upgrade it"
 
 
 class Listing(Struct):
@@ -137,7 +136,7 @@ class LogRequests:
             return f"{record.state}: {record.reason}" if record and self._history.is_absent(name) else SILENT
         if node.user != job.origin.user:
             return "it runs the jobs of another user"
-        return "" if node.software else FIRST_RELEASE
+        return ""
 
     def _pause(self, now: float, size: int) -> float:
         """Applies the rate limit: returns the seconds to wait for ``size`` bytes, or charges them and returns 0.0."""

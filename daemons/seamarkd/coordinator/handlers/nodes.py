@@ -95,24 +95,11 @@ class Nodes:
             introduced_at=now,
             gpus=hello.gpus,
             problems=before.problems if before is not None and before.route == route else [],
-            takes_own_slots=hello.takes_own_slots,
         )
         cluster.register(hello.node, node)
-        may_tell = cluster.asks_for_jobs and not node.told_jobs
-        # Release 0.1.0 names no software, and would refuse the question.
-        is_newer = hello.software != ""
+        tell_jobs = cluster.asks_for_jobs and not node.told_jobs
         effects: list[Effect] = [
-            Send(
-                route,
-                Welcome(
-                    cluster.epoch,
-                    tell_jobs=may_tell and is_newer,
-                    tell_code=is_newer,
-                    tell_warm=is_newer,
-                    tell_stalls=is_newer,
-                    takes_reports=is_newer,
-                ),
-            ),
+            Send(route, Welcome(cluster.epoch, tell_jobs=tell_jobs)),
             *self._repeat_drain_order(hello.node),
         ]
         for job in cluster.jobs.values():
@@ -126,7 +113,7 @@ class Nodes:
         effects += self._use_free_slots(now)
         for job in cluster.jobs.values():
             # A newer job of this name may run there, of which this coordinator has not heard yet.
-            is_clear = not may_tell and job.spec.name not in cluster.reserved
+            is_clear = not tell_jobs and job.spec.name not in cluster.reserved
             if (
                 is_clear
                 and hello.node in job.places.former_nodes
@@ -176,8 +163,7 @@ class Nodes:
             node.last_beat = now
             node.problems = [*self._claims.problems(now, beat.node, node), *beat.problems]
             order = self._repeat_drain_order(beat.node)
-        # Release 0.1.0 names no software, and would refuse the field.
-        waiting = self._waiting.get(beat.node, []) if node is not None and node.software else []
+        waiting = self._waiting.get(beat.node, [])
         return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known, waiting)), *order]
 
     def note_waiting_jobs(self) -> None:

@@ -104,10 +104,9 @@ class Reachability:
         room = [node for node, count in free.items() if count >= job.spec.nproc_per_node and node not in used]
         return self._ask(now, job.spec.name, probes([*nodes, *room[:SPARES]], failure.node))
 
-    def _ask(self, now: float, job: str, wanted: Mapping[str, list[str]]) -> list[Effect]:
-        nodes, request = self._cluster.nodes, self._cluster.next_request()
-        # Release 0.1.0 names no software, and does not know the question. Others can probe its nodes.
-        asked = {node: others for node, others in wanted.items() if nodes[node].software}
+    def _ask(self, now: float, job: str, asked: dict[str, list[str]]) -> list[Effect]:
+        nodes = self._cluster.nodes
+        request = self._cluster.next_request()
         if asked:
             self._questions[request] = Question(job, asked, now + PATIENCE, set(asked))
         return [
@@ -153,7 +152,7 @@ class Reachability:
         if found - unproven:
             self._recheck_at = now + RECHECK
         cluster.links = (cluster.links - (probed - open_ends)) | (broken - unproven)
-        # The agents of the first release don't probe. A firewall may open their ports for the head alone.
+        # A firewall may let connections pass in one direction only.
         both_ways = {pair for pair in probed - open_ends if question.probes.keys() >= set(pair)}
         self._worked |= both_ways - question.broken
         job = cluster.jobs.get(question.job)

@@ -46,9 +46,7 @@ class Signals:
         delivery.answer = replace(delivery.answer, request=order.request)
         if not delivery.waiting:
             return [Send(route, delivery.answer)]
-        # An agent of release 0.1.0 does not know this message. It has no ``software``. A newer agent may replace it.
-        able = [node for node in sorted(delivery.waiting) if cluster.nodes[node].software]
-        return [effect for node in able for effect in cluster.to_node(node, order)]
+        return [effect for node in sorted(delivery.waiting) for effect in cluster.to_node(node, order)]
 
     def answered(self, now: float, route: bytes, report: JobSignalled) -> list[Effect]:
         """Records that a node has signalled its ranks, and answers the launcher once all nodes have done so."""

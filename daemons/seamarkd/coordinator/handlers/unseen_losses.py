@@ -65,7 +65,7 @@ class UnseenLosses:
         store_ended = node == job.tcp_store.node and job.tcp_store.next_node != ""
         # A new lighthouse may not have had the roster yet in which the node has its slots.
         told: list[Effect] = [
-            ToLighthouse(self._cluster.roster(now, job).for_first_release()),
+            ToLighthouse(self._cluster.roster(now, job)),
             ToLighthouse(NodeLost(job.spec.name, node, rebooted=True, store_ended=store_ended)),
         ]
         effects = self._failures.host_rebooted(now, job, node)
@@ -119,12 +119,7 @@ class UnseenLosses:
         cluster, missing = self._cluster, self._missing(now)
         if len(set(map(_host, missing.values()))) != 1 or not all(missing.values()):
             return []
-        # Release 0.1.0 names no software, and does not know the question.
-        heard = {
-            _host(node.address): name
-            for name, node in cluster.nodes.items()
-            if node.software and self._heard(now, name)
-        }
+        heard = {_host(node.address): name for name, node in cluster.nodes.items() if self._heard(now, name)}
         witnesses = set(islice(heard.values(), WITNESSES))
         # Only hosts that reach each other show that no firewall blocks the ports of the agents.
         if len(witnesses) < 2 or (self._search is not None and self._search.missing == missing.keys()):

@@ -58,8 +58,8 @@ STOP_GRACE = 10.0
 """Seconds between SIGTERM and SIGKILL when all workers are stopped."""
 SUSPENDED = "the coordinator's host shuts down"
 UNHEARD = "waits to hear from its nodes"
-MUTE_AFTER = 5.0
-"""Seconds after which an agent that has not reported its jobs on request is assumed to be too old to do so."""
+ANSWER_LOST_AFTER = 5.0
+"""Seconds after which a node that has not reported its jobs on request counts as told: a message may be lost."""
 REQUEST_SHIFT = 32
 
 
@@ -117,7 +117,7 @@ class Node(Struct):
     unhealthy: str = ""
     """Why the node gets no workers, except replacements of its own."""
     software: str = ""
-    """The release of the node's agent; empty for release 0.1.0."""
+    """The release and the commit of the node's agent."""
     user: str = ""
     """The guest of a shared cluster whose jobs the node runs; empty for the cluster's owner."""
     refused: dict[str, int] = field(default_factory=dict)
@@ -130,8 +130,6 @@ class Node(Struct):
     gpus: NodeGpus | None = None
     problems: list[str] = field(default_factory=list)
     """The node's problems as of its agent's last heartbeat."""
-    takes_own_slots: bool = False
-    """Whether the node's agent needs only its own slots in a roster. Those up to release 0.6.0 need all."""
 
 
 class Cluster:
@@ -208,7 +206,7 @@ class Cluster:
         known = self.nodes.get(node)
         if known is None:
             return False
-        return not self.asks_for_jobs or known.told_jobs or now - known.introduced_at > MUTE_AFTER
+        return not self.asks_for_jobs or known.told_jobs or now - known.introduced_at > ANSWER_LOST_AFTER
 
     def serves(self, now: float, user: str) -> bool:
         """Whether an agent of this user is connected; an empty name means the cluster's own user."""
@@ -300,7 +298,7 @@ class Cluster:
     def to_node(self, node: str, message: Message) -> list[Effect]:
         """Sends a message to one node, if it is known."""
         known = self.nodes.get(node)
-        return [Send(known.route, message if known.software else message.for_first_release())] if known else []
+        return [Send(known.route, message)] if known else []
 
     def to_nodes(self, job: Job, message: Message) -> list[Effect]:
         """Sends a message to all nodes of a job."""
@@ -343,10 +341,8 @@ class Cluster:
 
     def roster_to_node(self, job: Job, node: str, roster: Roster) -> list[Effect]:
         """Sends the job's roster to one node. Most nodes of a large job get only their own slots and GPUs."""
-        known, index = self.nodes.get(node), slot_index(job)
-        if known is None:
-            return []
-        if not known.takes_own_slots or node in index.witnesses or node not in index.by_node:
+        index = slot_index(job)
+        if node in index.witnesses or node not in index.by_node:
             return self.to_node(node, roster)
         own = replace(
             roster,
@@ -372,5 +368,4 @@ class Cluster:
     def announce_again(self, now: float, job: Job) -> list[Effect]:
         """Repeats the roster under the same request number, so that a late acknowledgement also counts."""
         job.ranks.roster_due = now + ROSTER_RETRY
-        # The newer fields are only for agents, and a lighthouse of release 0.1.0 would refuse them.
-        return [ToLighthouse(replace(self.roster(now, job).for_first_release(), request=job.ranks.roster_request))]
+        return [ToLighthouse(replace(self.roster(now, job), request=job.ranks.roster_request))]

@@ -255,7 +255,7 @@ class JobShards:
             answer = self._leased(ledger, request, leases)
         else:
             answer = self._answer(request, "done" if request.more and ledger.finished else "recorded")
-        answers = [self._keep(holder.node, replace(answer, heard=len(request.others), ended=ended))]
+        answers = [self._keep(holder.node, replace(answer, ended=ended))]
         if ledger.finished:
             answers += self._finish_waiting(ledger)
         elif not held_by.isdisjoint(self._waiting):

@@ -25,8 +25,6 @@ from seamark._protocol.messages import (
     InjectFailure,
     LighthouseStatus,
     Message,
-    Snapshot,
-    SnapshotRequest,
     StatusRequest,
 )
 from seamark.manager import Manager, Quorum, QuorumTimeout
@@ -292,15 +290,6 @@ def test_a_timeout_names_the_late_group_and_the_cure_works() -> None:
         managers["B"].shutdown()
         managers["A"].start_quorum()
         assert managers["A"].num_participants() == 1
-
-
-def test_a_subscriber_of_the_first_release_gets_no_history_that_it_would_refuse() -> None:
-    with lighthouse() as served, pair(served, use_async_quorum=False) as managers:
-        managers["B"].shutdown()
-        managers["A"].start_quorum()
-        snapshot = ask(served, SnapshotRequest(1, "default"))
-        assert isinstance(snapshot, Snapshot)
-        assert (snapshot.sequence > 0, snapshot.replica_quorums, snapshot.times) == (True, [], [])
 
 
 def test_who_takes_part_is_answered_at_once() -> None:

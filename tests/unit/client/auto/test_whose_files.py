@@ -35,14 +35,6 @@ def test_changed_files_of_others_stay_behind_and_are_named_once_and_at_the_end(m
     assert stored(job) == ["last.pt"]
 
 
-def test_the_setting_brings_back_the_rule_that_each_changed_file_travels(machine):
-    job = machine("a", takes_strays=True)
-    for name in ("notes.md", "eval/score.json", "train.py", ".env"):
-        job.drop(name)
-    job.checkpoint(1)
-    assert stored(job) == ["eval/score.json", "notes.md"]
-
-
 def test_a_change_of_permissions_is_no_change(machine):
     job = machine("a")
     job.make("data")

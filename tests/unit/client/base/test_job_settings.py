@@ -6,7 +6,7 @@ import re
 import pytest
 
 from seamark._base import job_settings
-from seamark._base.job_settings import SETTINGS, checked_settings
+from seamark._base.job_settings import SETTINGS
 from seamark._base.setting_types import Duration, Switch
 
 
@@ -64,7 +64,6 @@ def test_the_values_of_a_variable(name, good, bad, monkeypatch):
     for text, value in good.items():
         typed = {setting.name: text}
         assert setting.read(typed) == value
-        assert setting.read(typed | checked_settings(typed)) == value
     for text in bad:
         with pytest.raises(ValueError, match=re.escape(f"{setting}={text} is not") + ".*: set it to"):
             setting.read({setting.name: text})

@@ -36,6 +36,7 @@ EXPECTED = {
     "BeatAnswer": NO_RECEIVER_ACCEPTS,
     "Acknowledged": "coordinator: node guest",
     "WorkerHello": "agent: worker",
+    "RankLaunched": "agent: worker",
     "DrainNode": "coordinator: operator guest",
     "ForgetNode": "lighthouse: operator guest; coordinator: operator guest",
     "NodeLeft": "coordinator: node guest",

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark._protocol import messages
-from seamark._protocol.codec import MAX_BODY, SMALL_BODY, ProtocolError, Reason, decode, encode
+from seamark._protocol.codec import LARGE_BODY, MAX_BODY, ProtocolError, Reason, decode, encode
 from seamark._protocol.messages import TYPES, VERSION, Beat, FailureEvent, JobSpec, Message, SubmitJob
 from seamark._protocol.messages.base import by_number
 
@@ -40,11 +40,6 @@ EXAMPLES = {
 @pytest.mark.parametrize("reason", list(Reason))
 def test_each_kind_of_protocol_error_is_raised_by_its_example(reason: Reason) -> None:
     assert reason_of(EXAMPLES[reason]) is reason
-
-
-def test_an_unknown_version_names_both() -> None:
-    with pytest.raises(ProtocolError, match=rf"version {VERSION + 1}.*{VERSION}"):
-        decode(EXAMPLES[Reason.VERSION])
 
 
 @pytest.mark.parametrize("kind", TYPES.values(), ids=lambda kind: kind.__name__)
@@ -119,22 +114,17 @@ def test_a_field_of_another_type_is_refused_by_name(data: st.DataObject) -> None
     assert caught.value.reason in (Reason.MSGPACK, Reason.FIELDS)
 
 
-@given(st.data())
-def test_the_decoders_for_small_and_large_bodies_agree(data: st.DataObject) -> None:
-    kind = TYPES[data.draw(st.sampled_from(sorted(TYPES)))]
-    fields = msgspec.to_builtins(data.draw(instances(kind)))
-    if data.draw(st.booleans()):
-        fields[data.draw(st.sampled_from([*sorted(fields), "unknown"]))] = data.draw(JSON)
-    frames = [b"SM" + bytes((VERSION, kind.type_id)), msgpack.packb(fields)]
-    found = []
-    for small in (SMALL_BODY, -1):
-        with pytest.MonkeyPatch.context() as patched:
-            patched.setattr("seamark._protocol.codec.SMALL_BODY", small)
-            try:
-                found.append(decode(frames))
-            except ProtocolError as error:
-                found.append(error.reason)
-    assert found[0] == found[1] or found[0] != found[0]
+def test_a_large_body_with_integer_keys_survives_the_round_trip() -> None:
+    spec = JobSpec("job", ["train.py"], False, "python", "/", {}, 1, 1, 1, "replace", 0, "", "/")
+    history = messages.RunHistory("job", dates=dict.fromkeys(range(10_000), 1.5))
+    message = SubmitJob(request=1, spec=spec, submission="s", history=history)
+    frames = encode(message)
+    assert len(frames[1]) > LARGE_BODY
+    assert decode(frames) == message
+
+
+def test_a_list_as_the_key_of_a_map_is_refused() -> None:
+    assert reason_of([BEAT[0], b"\x81\x90\x01"]) is Reason.MSGPACK
 
 
 def test_invalid_utf8_is_kept_in_file_names_and_replaced_in_text_for_display() -> None:
@@ -145,13 +135,6 @@ def test_invalid_utf8_is_kept_in_file_names_and_replaced_in_text_for_display() -
     assert decode(encode(Beat(text, "i", 0))) == Beat("?/bin", "i", 0)
     header, body = encode(Beat("x/bin", "i", 0))
     assert decode([header, body.replace(b"x/bin", b"\xff/bin")]) == Beat("\ufffd/bin", "i", 0)
-
-
-def test_a_planted_defect_makes_the_round_trip_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    message = Beat(node="n0", incarnation="i", sequence=1)
-    other = msgpack.packb({"node": "x", "incarnation": "i", "sequence": 1})
-    monkeypatch.setattr("seamark._protocol.codec._encode_body", lambda m: other)
-    assert decode(encode(message)) != message
 
 
 def instances(kind: type) -> st.SearchStrategy[typing.Any]:

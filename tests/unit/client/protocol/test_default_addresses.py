@@ -10,30 +10,23 @@ import pytest
 
 from seamark._protocol import setting_sources
 from seamark._protocol.own_cluster import (
-    TCP_OF_0_1_0,
     connectable,
-    default_addresses,
     find_lighthouse,
     held_by_others,
-    is_of_suite,
 )
 from seamarkd.config.default_suite import lasting_name, never_had_suite
 from seamarkd.config.loading import load
 
-OF_0_1_0 = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": "/run/seamark", "SEAMARK_STATE": "/var/lib/seamark"}
-"""What release 0.1.0's `seamark up` gives its daemons."""
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 
 
-def test_a_daemon_keeps_the_default_address_of_the_release_that_started_it(tmp_path: Path) -> None:
+def test_a_daemon_under_supervisord_listens_on_private_sockets_by_default(tmp_path: Path) -> None:
+    environ = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": str(tmp_path), "SEAMARK_STATE": str(tmp_path)}
     places = {"paths.run": str(tmp_path), "paths.state": str(tmp_path)}
-    assert default_addresses(Path("/run/seamark"), OF_0_1_0) == TCP_OF_0_1_0
-    assert load(None, OF_0_1_0, places).coordinator.address == "tcp://127.0.0.1:29712"
-    later = load(None, OF_0_1_0 | {"SEAMARK_SOCKETS": "private"}, places)
-    assert later.coordinator.address == f"ipc://{tmp_path}/suite/coordinator"
+    assert load(None, environ, places).coordinator.address == f"ipc://{tmp_path}/suite/coordinator"
 
 
-def test_an_agent_finds_its_records_again_once_its_suite_is_on_sockets() -> None:
+def test_the_records_of_a_default_cluster_keep_their_stored_name() -> None:
     run = Path("/run/seamark")
     assert lasting_name("ipc:///run/seamark/suite/coordinator", run) == "tcp://127.0.0.1:29712"
     for address in ("tcp://127.0.0.1:29712", "tcp://head:29712", "ipc:///srv/coordinator"):
@@ -51,16 +44,6 @@ def test_an_earlier_suite_on_the_host_is_detected_from_its_files(tmp_path: Path)
         (tmp_path / name).touch()
         assert not never_had_suite(own, run, tmp_path), "its jobs may still run"
         (tmp_path / name).unlink()
-
-
-def test_the_supervisord_of_a_suite_is_recognized_by_its_directories() -> None:
-    run, state = Path("/tmp/seamark-7"), Path("/home/u/.local/state/seamark")
-    assert is_of_suite({"SEAMARK_RUN": str(run)}, run, state)
-    assert not is_of_suite({"SEAMARK_RUN": "/tmp/seamark-8", "SEAMARK_STATE": str(state)}, run, state)
-    in_session = {"SEAMARK_RUN": "/run/user/7/seamark", "SEAMARK_STATE": str(state)}
-    assert is_of_suite(in_session, run, state)
-    assert not is_of_suite(in_session, run, None)
-    assert not is_of_suite({}, run, state)
 
 
 def test_a_port_counts_as_foreign_only_if_another_user_listens_on_it(tmp_path: Path) -> None:

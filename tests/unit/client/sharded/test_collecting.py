@@ -74,16 +74,6 @@ def test_a_data_set_without_samples_has_no_results(shard_server: ShardServer, tm
     assert dict(seamark.results(tmp_path / "out")) == {}
 
 
-def test_a_coordinator_of_the_first_release_gets_one_completion_per_message(
-    shard_server: ShardServer, tmp_path: Path
-) -> None:
-    shard_server.be_of_the_first_release()
-    for batch in seamark.batches("set", size=30, batch_size=2, out=tmp_path / "out"):
-        batch.save(named(batch.indices))
-    assert list(seamark.results(tmp_path / "out").values()) == named(range(30))
-    assert not any(message.others or message.most > 1 for message in heard(shard_server, CompleteShard))
-
-
 def test_batches_that_a_lost_process_has_saved_are_not_repeated(
     shard_server: ShardServer, tmp_path: Path, monkeypatch: Any
 ) -> None:

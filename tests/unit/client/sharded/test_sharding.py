@@ -317,17 +317,6 @@ def test_another_batch_size_at_the_next_attempt_leaves_nothing_out(shard_server:
     assert [batch.indices[0] for batch in again.batches(8)] == [12, 16, 24]
 
 
-def test_a_peer_of_the_first_release_is_sent_nothing_that_it_refuses(shard_server: ShardServer) -> None:
-    """It knows whole batches alone: a batch that is done in part is done again."""
-    shard_server.be_of_the_first_release()
-    leased = split(shard_server)
-    leased.checkpoint(next(leased.batches(8)).index)
-    assert {getattr(message, "samples", 0) for message in shard_server.heard} == {0}
-    assert not any(getattr(message, "exact", False) for message in shard_server.heard)
-    again = next(seamark.shards("set", size=8, shard_size=8))
-    assert [batch.indices.tolist() for batch in again.batches(8)] == [[0, 1, 2, 3], [4, 5, 6, 7]]
-
-
 def test_the_loop_ends_with_the_lease(shard_server: ShardServer) -> None:
     shards = seamark.shards("set", size=8, shard_size=8)
     leased = next(shards)

@@ -25,7 +25,6 @@ from seamark._protocol.messages import (
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.config.slots import AMD_VARIABLES, CUDA_VARIABLE
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.effects import ToLighthouse
 from seamarkd.coordinator.model.jobs.record import JobRecord, record
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.coordinator.model.nodes.gpus import CURE, choose, leaves_the_choice
@@ -91,9 +90,7 @@ class Suite:
         spec = job_spec(name, nproc_per_node=ranks, **changes)
         self.core.handle(0.0, b"person", SubmitJob(1, spec, name), user)
         job = self.core.jobs[name]
-        effects = self.core.handle(0.0, b"", StoreReady(job.ranks.request, name, "h", 2, StoreAddress("h", 4, "s")))
-        (announced,) = [effect.message for effect in effects if isinstance(effect, ToLighthouse)]
-        assert announced == announced.for_first_release(), "a lighthouse of any release can read it"
+        self.core.handle(0.0, b"", StoreReady(job.ranks.request, name, "h", 2, StoreAddress("h", 4, "s")))
         rosters = sent(self.core.from_lighthouse(0.0, Acknowledged(job.ranks.roster_request)), Roster)
         for slot in job.slots:
             self.core.handle(0.0, b"", WorkerStarted(0, name, 0, slot.member, slot.member, 9, 0.0, "", slot.node))
@@ -197,25 +194,6 @@ def test_gpu_assignments_survive_a_coordinator_restart() -> None:
     suite.node("a", "4567")
     suite.run("y", 2)
     assert [suite.gpus(name) for name in "xy"] == ["a4 a5", "a6 a7"]
-
-
-def test_a_job_that_began_under_an_older_agent_keeps_the_first_gpus_of_the_host() -> None:
-    suite = Suite()
-    suite.node("a", None)
-    suite.run("x", 2)
-    suite.node("a", "1234")
-    suite.run("y", 2)
-    assert suite.core.jobs["x"].places.gpus == {}
-    assert [suite.gpus(name) for name in "xy"] == ["a0 a1", "a2 a3"]
-
-
-def test_an_agent_of_the_first_release_gets_a_roster_that_it_can_read() -> None:
-    suite = Suite()
-    suite.node("a", "01")
-    suite.node("b", None, software="")
-    assert [roster.gpus for roster in suite.run("x", 1, min_nodes=2, max_nodes=2)] == [{"a": ["0"]}, {}]
-    known = suite.core.status(0.0, 1).for_first_release()
-    assert (known.gpus, known.nodes[0].gpus, known.nodes[0].free_gpus) == ([], [], [])
 
 
 def test_a_restored_coordinator_learns_the_gpus_from_the_nodes() -> None:

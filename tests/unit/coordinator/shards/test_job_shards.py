@@ -156,7 +156,7 @@ def test_several_shards_are_completed_and_leased_by_one_message() -> None:
     made.say(ReleaseShard, second)
     done = [CompletedShard(lease.shard, lease.lease_id) for lease in (second, third)]
     (answer,) = made.say(CompleteShard, first, others=done, more=True, most=2)
-    assert (answer.kind, answer.heard, answer.ended) == ("leased", 2, [second.lease_id])
+    assert (answer.kind, answer.ended) == ("leased", [second.lease_id])
     assert [answer.lease.shard, *(lease.shard for lease in answer.further)] == [1, 3], "what came back goes first"
     assert [made.state(shard) for shard in range(4)] == ["DONE", "LEASED", "DONE", "LEASED"]
     made.restart()
