@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import os
 import re
 from collections.abc import Iterator
@@ -13,13 +12,13 @@ from pathlib import Path
 from typing import Literal
 
 from seamark._base.files import fsync as fsync
+from seamark._base.files import lock as lock
 from seamark._base.files import move as move
 from seamark._base.urls import refuse_url
 from seamark._checkpoint_files.marks import CheckpointError
 
 PAUSE = 0.01
 """Seconds between two attempts to get a lock that another process has."""
-NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 STEP = "step_([0-9]{8}|[1-9][0-9]{8,})"
 
 Claim = Literal["locked", "held", "unknown", "gone"]
@@ -80,19 +79,6 @@ def write_back(descriptor: int, size: int) -> None:
             raise OSError(number, os.strerror(number))
     with suppress(OSError):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def lock(descriptor: int, *, shared: bool = False) -> Claim:
-    """Lock the file while it is open: "locked", "held" by another process, or "unknown" without support for locks."""
-    try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return "held"
-    except OSError as error:
-        if error.errno in NO_LOCKS:
-            return "unknown"
-        raise
-    return "locked"
 
 
 def is_called(descriptor: int, path: Path) -> bool:

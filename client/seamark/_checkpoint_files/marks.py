@@ -7,14 +7,14 @@ import os
 import re
 from typing import NamedTuple
 
+from seamark._migrations.markers import is_unchanged_since_marker
+
 FORMATS = {1: ("sha256", 64), 2: ("xxh3_128", 32)}
 """Maps a marker's format version to the name of its digest and the digest's length in hex digits."""
 MARKER_LIMIT = 512  # bytes; a marker has about 150
 PRECISIONS_NS = (1, 100, 1_000, 1_000_000, 1_000_000_000)
 """Precisions of file times: network file systems and archives such as tar store them less precisely than a local
 disk."""
-MARKED_WITHIN_NS = 2_000_000_000
-"""Release 0.1.0 wrote the marker this soon after the ``.pt``, unless the disk was slow."""
 
 
 class CheckpointError(Exception):
@@ -29,7 +29,7 @@ class Marker(NamedTuple):
     Attributes:
         size: the file size in bytes.
         digest: the file's digest in lower-case hexadecimal. Its length identifies the algorithm.
-        mtime_ns: when Seamark last wrote the file; None in a marker of release 0.1.0.
+        mtime_ns: when Seamark last wrote the file; None if it is not known.
         adopted: the file existed with exactly this content before Seamark saved it, so it is not Seamark's.
     """
 
@@ -51,13 +51,9 @@ class Marker(NamedTuple):
         # A damaged disk can make a file shorter, but not longer.
         if self.adopted or file.st_size > self.size:
             return False
-        if self.mtime_ns is not None:
-            return file.st_mtime_ns in [self.mtime_ns // precision * precision for precision in PRECISIONS_NS]
-        # Release 0.1.0 wrote the marker last. A file that was put there later has a later ctime, whatever its mtime is.
-        # The ctime is also later if the file was copied with its mtime or got another owner; such a file is recognised
-        # by its mtime.
-        age = marker.st_mtime_ns - file.st_mtime_ns
-        return age >= 0 and (file.st_ctime_ns <= marker.st_mtime_ns or age <= MARKED_WITHIN_NS)
+        if self.mtime_ns is None:
+            return is_unchanged_since_marker(file, marker)
+        return file.st_mtime_ns in [self.mtime_ns // precision * precision for precision in PRECISIONS_NS]
 
 
 def is_sha256(digest: str) -> bool:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 import logging
 import os
 import stat
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -432,11 +433,11 @@ def remove_older(folder: Path, step: int, keep: int, spared: Collection[int] = (
         elif state == "whole":
             keep -= 1
     # A process may have a thousand open files, and each lock needs one.
-    for first in range(0, len(doomed), REMOVED_TOGETHER):
-        _remove(folder, doomed[first : first + REMOVED_TOGETHER])
+    for batch in itertools.batched(doomed, REMOVED_TOGETHER):
+        _remove(folder, batch)
 
 
-def _remove(folder: Path, doomed: list[Path]) -> None:
+def _remove(folder: Path, doomed: Sequence[Path]) -> None:
     with ExitStack() as locked:
         for path in doomed:
             locked.enter_context(claimed(marker_of(path)))  # otherwise another process would report a lost checkpoint

@@ -16,6 +16,7 @@ from seamark._checkpoint_files.files import claimed, fsync, marker_of, move, nam
 from seamark._checkpoint_files.marks import CheckpointError
 from seamark._checkpoint_files.places import places
 from seamark._checkpoint_files.reading import CutError, DamagedError, OverwrittenError, examine, find_marker
+from seamark._migrations.markers import leftovers
 from seamark._worker.connection.notices import tell_user
 
 QUARANTINED_KEPT = 2
@@ -200,22 +201,12 @@ def _remove_set_aside(aside: Path) -> bool:
 
 
 def _name_unmarked(folder: Path, report: list[str], *, used: bool) -> None:
-    """Report once the files that a killed save of release 0.1.0 may have left.
-
-    That release wrote unfinished files beside the others, and the marker last. Nothing proves that they are Seamark's,
-    so they stay. A ``.pt`` is reported only if Seamark has `used` the directory: elsewhere a user's own script writes
-    them.
-    """
-    names = names_in(folder)
-    found = [(step, suffix) for suffix in (".pt.tmp", ".done.tmp") for step in steps(names, suffix)]
-    if used:
-        found += [(step, ".pt") for step in steps(names, ".pt") - steps(names, ".done")]
+    """Report once the files that look like those of a killed save. Nothing proves that they are Seamark's."""
     left: list[str] = []
-    for step, suffix in sorted(found):
-        path = path_of(folder, step).with_suffix(suffix)
-        with claimed(path, shared=True) as state:
+    for name in leftovers(set(names_in(folder)), is_used=used):
+        with claimed(folder / name, shared=True) as state:
             if state == "locked":
-                left.append(path.name)
+                left.append(name)
     if left:
         more = f" and {len(left) - 1} more" if len(left) > 1 else ""
         sentence = f"Left {left[0]}{more} without Seamark's marker: delete what your programs don't need."

@@ -39,7 +39,7 @@ def problem_with(location: str) -> str:
 def store_at(location: str, patience: float | None = None) -> ObjectStore | None:
     """The store at a URL or on a mounted bucket; None for an ordinary directory.
 
-    A directory keeps the format of its contents, so a bucket's copy on a disk and an older run on a mount both resume.
+    A directory keeps the format of its contents, so a bucket's copy on a disk and plain files on a mount both resume.
     """
     if urls.is_url(location):
         if problem := problem_with(location):

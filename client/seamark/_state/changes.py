@@ -141,7 +141,7 @@ class Setup:
             each.startswith(tuple(f"{key} " for key in tree)) or (each.startswith(name) and each.endswith(OF_THE_RATE))
             for each in self.changed(before)
         )
-        # Only its results show that a function has changed, or a scheduler that an earlier release has not described.
+        # Only its results show that a function has changed, or a scheduler that ``before`` does not describe.
         is_opaque = any(_has_own_code(each) or f"{key} step_count" not in before for key, each in tree.items())
         if not is_changed and not is_opaque:
             return

@@ -1,4 +1,4 @@
-"""Serializes a state to bytes. Other releases read both formats, and loading them runs no arbitrary code.
+"""Serializes a state to bytes. Both formats are stored, and loading them runs no arbitrary code.
 
 `pack` gives a *skeleton* in msgpack, and leaves the tensors where they are. A state consists of tensors and builtin
 values: None, bool, int, float, str, bytes, list, tuple, dict and OrderedDict with str or int keys. The skeleton is the
@@ -321,5 +321,5 @@ class _Writer(pickle.Pickler):
 
 class _Reader(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Resolves the two allowed functions by their stored names, ignoring the module, which varies by release."""
+        """Resolves the two allowed functions by their names alone, so that their module can be renamed."""
         return {"_tensor": _tensor, "_same": _same}[name]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from seamark._state import legacy
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.positions import Division, fitted
 from seamark._state.schema import PackedPosition, PackedState, Position, entries
@@ -68,7 +67,8 @@ def packed_position(batches: Batches[Any]) -> PackedPosition:
 
 def unpacked_position(packed: PackedPosition, loader: object, *, repeats: int, call: str) -> Position:
     """Unpacks a saved position for the current ranks. ``repeats`` is the number of fetched but unused batches."""
-    position, now = legacy.with_draws(Position(*packed)), Division.of(loader, world_size())
+    position = Position(*packed)
+    now = Division.of(loader, world_size())
     if Division(*position.division or now) == now:
         return position
     return fitted(position._replace(is_last_unused=bool(repeats)), loader, now, call)

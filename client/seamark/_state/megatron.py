@@ -24,7 +24,7 @@ TESTED = (0, 16)
 DATA_PARALLEL = "megatron.core.distributed."
 """The package of Megatron's data-parallel model wrappers and their buffers."""
 WHOLE_OPTIMIZERS = {"ChainedOptimizer", "Float16OptimizerWithFloat16Params", "FP32Optimizer"}
-"""Megatron optimizers that are saved through their own ``state_dict``, which is complete, as in release 0.3.0."""
+"""Megatron optimizers that are saved through their own ``state_dict``, which is complete."""
 UNTESTED_MODULES = {
     "transformer_engine": "Transformer Engine",
     "apex": "Apex",

@@ -39,7 +39,7 @@ class NewPart:
         """Copies the data that this rank needs from one saved shard.
 
         Raises:
-            Indivisible: the shard has no offsets, because it is of FSDP1, of an older Seamark, or of another model.
+            Indivisible: the shard has no offsets, because it is of FSDP1 or of another model.
         """
         for name, value in saved.items():
             if name + OFFSETS in self._wanted:

@@ -1,8 +1,8 @@
 """The format of a *packed state*, which snapshots, checkpoints and transfers between ranks all have.
 
 It is a dict of tensors and builtin values. Each object of the script has its own name as its key. Seamark's keys begin
-with a space: a field of `Metadata` has its name with spaces in the place of the underscores. These keys are stored, so
-none is ever renamed, and all are optional.
+with a space: a field of `Metadata` has its name with spaces in the place of the underscores. Which of them a state has
+depends on the kind of its loop. A change of their form needs a new `VERSION`, and a migration in ``_migrations``.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ import msgspec
 
 if TYPE_CHECKING:
     import torch
+
+VERSION = 1
 
 PackedState = dict[str, Any]
 
@@ -48,20 +50,18 @@ class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Position(NamedTuple):
-    """Where the next batch of a loader begins. It is saved as a tuple, so new fields come last.
+    """Where the next batch of a loader begins. It is saved as a tuple.
 
     Attributes:
         epoch: counted from 0.
         taken: the batches that were taken in this epoch.
         total: the batches that were taken in all epochs.
-        loader: None, except in the positions that ``legacy`` reads.
         generator: the first seed of the loader's random number generator, if it has one.
         states: the loader's state at the start of the epoch and its two latest states, keyed by ``taken``.
         digests: checksums of the epoch's first batch and its latest batches, keyed by ``taken``.
         rank: whose position it is.
-        division: the fields of a ``positions.Division``.
+        division: the fields of a ``positions.Division``; None if it is not known.
         random_numbers: without a seed, the RNG state at the start of the epoch.
-        before_last: None, except in the positions that ``legacy`` reads.
         draws: without a seed, the RNG state before each recent batch that used an RNG, keyed by ``taken``.
         is_last_unused: whether the last batch has to be given again.
         counters: the loader's counters and private RNGs at the start of the epoch (``loaders/counters.py``).
@@ -72,14 +72,12 @@ class Position(NamedTuple):
     epoch: int = 0
     taken: int = 0
     total: int = 0
-    loader: Any = None
     generator: int | None = None
     states: dict[int, Any] = {}  # noqa: RUF012 - it is replaced, never changed
     digests: dict[int, int] = {}  # noqa: RUF012
     rank: int | None = None
-    division: tuple[Any, ...] = ()
+    division: tuple[Any, ...] | None = None
     random_numbers: dict[str, Any] | None = None
-    before_last: dict[str, Any] | None = None
     draws: dict[int, dict[str, Any]] = {}  # noqa: RUF012
     is_last_unused: bool = False
     counters: dict[str, Any] | None = None
@@ -91,6 +89,8 @@ class Metadata(TypedDict, total=False):
     """What Seamark saves beside the objects of the script."""
 
     # --- of all trainings ---
+    version: int
+    """The `VERSION` of the state's form."""
     flags: dict[str, bool]
     """The ``training`` and ``requires_grad`` flags that the script has changed, by fully qualified name."""
     first_settings: dict[str, str]

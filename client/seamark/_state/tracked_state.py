@@ -220,7 +220,7 @@ class TrackedState(LoopState):
         else:
             self._load_objects(saved, where)
         endless.restore([] if is_other_rank else metadata(saved).get("endless_passes", []))
-        # Release 0.4.0 has saved the stages of an earlier step among the variables.
+        # A state is of the start of a step, where a scaler has no stages, whatever the variables have restored.
         for stages in self.state.scaler_stages():
             stages.clear()
         self._leave_out_scalers()
@@ -276,13 +276,12 @@ class TrackedState(LoopState):
     def go_back(self, moment: Mapping[str, Any], later: Mapping[str, Any]) -> None:
         """Restores the result of `moment`, after `preview`. Variables too large for it come from ``later``."""
         self._load_small(moment["objects"])
-        # Release 0.3.0 has saved none of the next three.
-        self.state.settings.set_flags(moment.get("flags", {}))
-        expect_workers(moment.get("workers"))
+        self.state.settings.set_flags(moment["flags"])
+        expect_workers(moment["workers"])
         if moment["rank"] == own_rank():
-            if self.variables and moment.get("variables"):
+            if self.variables and moment["variables"]:
                 self.variables.go_back(from_bytes(moment["variables"]), later)
-            endless.restore(moment.get("endless passes", []))
+            endless.restore(moment["endless passes"])
             put_back_random_numbers(moment["generators"])
 
     def _small(self) -> dict[str, Any]:

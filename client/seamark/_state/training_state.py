@@ -15,7 +15,7 @@ from seamark._state.checksums import checksum
 from seamark._state.in_place import FirstTensors, OptimizerTensors
 from seamark._state.megatron import MegatronModels, holds_optimizers
 from seamark._state.resharding import offsets
-from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, PackedState, entries, metadata
+from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, VERSION, WITHOUT_MODEL, PackedState, entries, metadata
 from seamark._state.settings import Settings
 from seamark._state.state_dicts import (
     from_builtin,
@@ -229,7 +229,7 @@ class TrainingState:
             is_committed: whether the buffers are those of the last commit, or the present ones.
         """
         state: PackedState = self.memory() | self.described() | self.other_states()
-        state |= entries(flags=self.settings.changed_flags(), first_settings=self.settings.first)
+        state |= entries(version=VERSION, flags=self.settings.changed_flags(), first_settings=self.settings.first)
         for name, thing in self.objects.items():
             if isinstance(thing, nn.Module):
                 state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
@@ -285,16 +285,10 @@ class TrainingState:
             state: as `packed` returns it.
             is_borrowed: whether its tensors are views of a staging buffer or a file, which no object may keep.
         """
-        if "flags" not in metadata(state):
-            # An earlier Seamark has saved neither flags nor the parameters without a model.
-            state = {
-                **{name: tensor for name, tensor in self.memory().items() if name.endswith(WITHOUT_MODEL)},
-                **state,
-            }
         self.load_models(state, {name: state[name + BUFFERS] for name, _ in self.models()})
         self._load_others(state, is_borrowed=is_borrowed)
         self._first_tensors.put_back(metadata(state).get("changed_in_place", []))
-        self.settings.set_flags(metadata(state).get("flags", {}))
+        self.settings.set_flags(metadata(state)["flags"])
         self.settings.keep()
         self.settings.first = metadata(state).get("first_settings") or self.settings.described()
 
@@ -341,7 +335,7 @@ class TrainingState:
                 error.add_note(name)
                 raise
         existing.put_back()
-        # An earlier Seamark has not saved all of them.
+        # A metric or an extra state that the saved state lacks keeps its initial value.
         for name in self._in_modules.keys() & state.keys():
             self._in_modules[name].load_state_dict(placed(name))
 

@@ -6,22 +6,22 @@ import contextlib
 import os
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 
 from seamark._base.urls import is_url
 from seamark._checkpoint_files.marks import CheckpointError
+from seamark._migrations.state import NewerState, check_version, upgrade, version_of
 from seamark._objects.archive import CHUNKS
 from seamark._objects.chunks import ChunkedFile, DamagedObject
 from seamark._objects.locations import any_store
 from seamark._state.checksums import matches
-from seamark._state.encoding import unpack
-from seamark._state.schema import KEYS, Content, Metadata, PackedState, metadata
+from seamark._state.schema import KEYS, Content, Metadata, metadata
 from seamark._storage.disk.object_directory import StoredSnapshotFile, open_directory
 from seamark._storage.disk.reader import parts_of_step, snapshot_of_step
 from seamark._storage.disk.state_directory import StateDirectory
-from seamark._storage.memory.index import state_of
+from seamark._storage.memory.index import small_entry, state_of
 
 OF_A_SAVE = re.compile(
     r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|step_\d+_[0-9a-f]{16}|(step|snapshot)_\d+\..*\.json"
@@ -100,15 +100,15 @@ def _metadata_of_snapshot(directory: StateDirectory, step: int) -> Metadata | No
     found = [file.description for file in snapshot_of_step(directory, step) if file.description]
     if not found:
         return None
-    entry = min(found, key=lambda each: each.rank).entries.get(KEYS["recorded_loss"])
-    return metadata(cast(PackedState, unpack(entry.skeleton, lambda tensor: None))) if entry else {}
+    first = min(found, key=lambda each: each.rank)
+    return metadata(small_entry(first, KEYS["recorded_loss"]))
 
 
 class StepContents:
     """The contents of a complete checkpoint, with one state per part or rank. Access tensors only within `reading`.
 
     Raises:
-        CheckpointError: the checkpoint is corrupt or no longer exists.
+        CheckpointError: the checkpoint is corrupt, is gone, or has a later version than this release reads.
     """
 
     def __init__(self, saved: SavedStep, on_progress: Callable[[int], object] = bool) -> None:
@@ -116,7 +116,8 @@ class StepContents:
         self._contents: dict[int, tuple[Content, torch.Tensor]] = {}
         """For the ranks' shares, each tensor's checksum and bytes, keyed by its address."""
         directory = open_directory(saved.directory)
-        self.states = list((self._of_snapshot if saved.has_shares else self._of_checkpoint)(directory))
+        stored = self._of_snapshot(directory) if saved.has_shares else self._of_checkpoint(directory)
+        self.states = [self._upgraded(state) for state in stored]
         if not self.states:
             raise CheckpointError(f"step {saved.step} in {saved.directory} is not complete")
         for file in self._files:
@@ -144,6 +145,14 @@ class StepContents:
         for _, (_, data) in sorted(self._contents.items()):
             with self.reading(data):
                 pass
+
+    def _upgraded(self, state: Any) -> Any:
+        if isinstance(state, dict):
+            try:
+                check_version(version_of(state), self._saved.directory)
+            except NewerState as refusal:
+                raise CheckpointError(refusal.reason) from None
+        return upgrade(state)
 
     def _of_checkpoint(self, directory: StateDirectory) -> Iterator[Any]:
         for part in parts_of_step(directory, self._saved.step):

@@ -46,7 +46,7 @@ class DamagedTrace(ValueError):
 class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a rank has observed in one step.
 
-    Releases compare the digests whose names they both know, so a digest that is computed differently needs a new name.
+    Only digests that both records have are compared, so a digest that is computed differently needs a new name.
 
     Attributes:
         rates: the learning rates.

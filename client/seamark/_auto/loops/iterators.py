@@ -299,9 +299,11 @@ def _position_of_pass(found: Pass) -> Position:
 
 
 def _only_pass(position: Position) -> dict[str, Any] | None:
-    """Returns the pass of a position that has only one, unless an earlier release has saved it."""
+    """Returns the pass of a position that has only one, if it is known where the iterator has taken it on."""
     count, passes = position.passes or (0, {})
-    return passes[0] if count == 1 and "handed before" in passes.get(0, ()) else None
+    if count != 1 or 0 not in passes or passes[0]["handed before"] is None:
+        return None
+    return passes[0]
 
 
 def _without_first(position: Position, own_pass: dict[str, Any], count: int) -> Position:

@@ -217,7 +217,7 @@ class Level:
         """Skips the completed iterations, and returns the saved iteration's item like ``Epoch.go_before_last``."""
         self.source.first_number, position = saved["first number"], Position(*saved["position"])
         self.source.loans.expect(saved.get("loans", []))
-        has_other_ranks = position.passes and position.division[0] != world_size()
+        has_other_ranks = position.passes and position.division and position.division[0] != world_size()
         repeats = 0 if saved.get("is_over") else 1
         # In all other cases, the items find out with the first of them whether the batch size has changed.
         if position.states or has_other_ranks:

@@ -24,6 +24,7 @@ from seamark._base.environment import FROM_SCRATCH
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shown_paths import shown_path
 from seamark._base.urls import is_url
+from seamark._migrations.run import former_directory
 from seamark._objects import saves
 from seamark._objects.archive import CHUNKS, Archive
 from seamark._objects.locations import any_store, store_at
@@ -38,18 +39,19 @@ MOST_NEIGHBOURS = 50
 _locks: dict[str, int] = {}
 
 
-def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, discards: bool, continued: str = "") -> str:
+def find(name: str, record: RunRecord, sources: Sources, *, discards: bool, continued: str = "") -> str:
     """Locks and returns the directory of the run that this job continues; empty if there is none.
 
     Args:
-        name, old_name: the path for this run's identity, and the path that release 0.4.0 used for this command.
+        name: the path for this run's identity.
         discards: whether to delete what earlier jobs left in the directory.
         continued: the directory in which this job has trained, and to which it returns even if the run has finished.
 
     Raises:
         RestartAbort: the record is damaged, or a running job has the same run.
     """
-    if store_at(name) and not (old_name != name and os.path.isdir(old_name)):
+    former = former_directory(name)
+    if store_at(name) and not former:
         # Object storage has no locks. The newest job takes the run over when its training begins.
         if discards:
             discard(name, record)
@@ -59,10 +61,13 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
     def is_open(path: str) -> bool:
         return os.path.isdir(path) and (path == continued or not finished.is_finished(path))
 
-    paths = dict.fromkeys([name, *sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*"))), old_name])
-    found = {path: _events_in(path, tolerates=discards) for path in paths if is_open(path)}
-    if old_name != name and any(each.identity != identity for each in only(TrainingStarted, found.get(old_name, []))):
-        del found[old_name]
+    siblings = sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*")))
+    found = {path: _events_in(path, tolerates=discards) for path in (name, *siblings) if is_open(path)}
+    if former and is_open(former):
+        events = _events_in(former, tolerates=discards)
+        # Another run may have this name today, or may have continued the directory.
+        if all(each.identity in ("", identity) for each in only(TrainingStarted, events)):
+            found[former] = events
 
     own = [path for path, events in found.items() if any(event.job == record.job for event in events)]
     for path in own or sorted(found, key=lambda path: has_other_variables(found[path], sources)):

@@ -25,6 +25,7 @@ from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._auto.record.stored_records import RecordUploader
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
+from seamark._migrations.run import events_before_record
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
 from seamark._worker.host.host_memory import HostMemory
@@ -136,14 +137,6 @@ class Note(Event):
     value: Any = True
 
 
-class _Index(msgspec.Struct):
-    """``rank-N.json`` of release 0.4.0."""
-
-    trainings: list[tuple[str, int]] = []
-    logs: list[str] = []
-    seed: str = ""
-
-
 class DamagedRecord(RunRefused):
     """Raised when the run record is unreadable or inconsistent. It aborts the job."""
 
@@ -195,6 +188,7 @@ class RunRecord:
         self.places: list[str] = []
         self._file, self._lock, self._without_area = f"record-{self.host}.jsonl", threading.RLock(), bytearray()
         self._read_up_to: dict[str, int] = {}
+        self._before_record: dict[str, list[Event]] = {}
         self._events: list[Event] = []
         self._is_behind = False
         self._uploaders: dict[tuple[str, int], RecordUploader | None] = {}
@@ -263,29 +257,31 @@ class RunRecord:
         """All events so far, the oldest first. Raises `DamagedRecord`."""
         with self._lock:
             self._take(self._file, self._of_host(self._read_up_to.get(self._file, 0)))
-            if self.places and not self.local_places and not only_host:
-                self._read_stored(self.places[0])
-            for path in Path(self.places[0]).glob(FILES) if self.local_places and not only_host else ():
-                try:
-                    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-                        file.seek(self._read_up_to.get(path.name, 0))
-                        self._take(path.name, file.read())
-                except (OSError, ValueError, msgspec.ValidationError) as error:
-                    raise DamagedRecord(self.places[0], f"{path.name} can't be read ({error})") from None
-            return sorted(self._events, key=lambda event: event.at)
+            first: list[Event] = []
+            if self.places and not only_host:
+                first = self._read_before_record(self.places[0])
+                if self.local_places:
+                    self._read_files(self.places[0])
+                else:
+                    self._read_stored(self.places[0])
+            return first + sorted(self._events, key=lambda event: event.at)
 
-    def read_index(self, directory: str) -> list[Event]:
-        """The events for a state that release 0.4.0 has left. Raises `DamagedRecord`."""
-        events: list[Event] = []
-        for path in Path(directory).glob("rank-*.json"):
+    def _read_files(self, place: str) -> None:
+        for path in Path(place).glob(FILES):
             try:
-                index, at = msgspec.json.decode(path.read_bytes(), type=_Index), path.stat().st_mtime
-            except (OSError, ValueError, msgspec.DecodeError) as error:
-                raise DamagedRecord(directory, f"{path.name} can't be read ({error})") from None
-            events += [Marked(log, "log", at=at) for log in index.logs]
-            for number, loop in enumerate(index.trainings):
-                events.append(TrainingStarted(number, loop, f"{directory}/loop-{number + 1}", seed=index.seed, at=at))
-        return events
+                with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                    file.seek(self._read_up_to.get(path.name, 0))
+                    self._take(path.name, file.read())
+            except (OSError, ValueError, msgspec.ValidationError) as error:
+                raise DamagedRecord(place, f"{path.name} can't be read ({error})") from None
+
+    def _read_before_record(self, place: str) -> list[Event]:
+        if place not in self._before_record:
+            try:
+                self._before_record[place] = msgspec.convert(events_before_record(place), list[_ANY_EVENT])
+            except ValueError as error:
+                raise DamagedRecord(place, str(error)) from None
+        return self._before_record[place]
 
     def _read_stored(self, place: str) -> None:
         try:

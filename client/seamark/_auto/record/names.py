@@ -45,7 +45,7 @@ def task_of(environ: Mapping[str, str]) -> list[str]:
 
 
 def identity_of(command: Sequence[str], environ: Mapping[str, str]) -> str:
-    """The name of a run's directory. Without addresses, tasks and a parent, it is that of release 0.4.0."""
+    """Returns the name of a run's directory. Stored runs are found by it, so it must stay the same for a command."""
     words = ADDRESS.sub(r"\1", "\0".join(command)).split("\0")
     if RESUME_FROM in environ:
         words += [environ.get(name, "") for name in (RESUME_FROM, PARENT_STEP, SKIP_STEPS)]

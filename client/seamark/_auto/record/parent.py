@@ -210,7 +210,7 @@ def dead_ends_in(events: list[Event]) -> set[tuple[str, int]]:
 
 
 def _candidate(run: str) -> _Candidate:
-    events = [*([] if urls.is_url(run) else RunRecord({}).read_index(run)), *read_events(run)]
+    events = read_events(run)
     dead_ends = dead_ends_in(events)
     trainings = {each.number: each for each in only(TrainingStarted, events)}
     return _Candidate(run, events, [(each, _steps_of(run, each, dead_ends)) for _, each in sorted(trainings.items())])

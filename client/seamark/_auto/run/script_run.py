@@ -55,6 +55,7 @@ from seamark._base.environment import (
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
 from seamark._base.shown_paths import shown_path
+from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
 from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
@@ -121,7 +122,8 @@ class ScriptRun:
         self._cancel_save: Callable[[], None] = lambda: None
         """Cancels a background write, which would recreate the removed directory."""
         self._argv: Sequence[str] = ()
-        self._paths = ("", "")
+        self._path = ""
+        """The path for the identity of the typed command."""
         self._set = -1
         self._store: Any = None
 
@@ -150,14 +152,13 @@ class ScriptRun:
             names.identity_of([names.STAMP.sub("", word) for word in command], {})
         )
         if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
-            # What the user has typed counts, because a shell script may give its ranks other arguments each time.
-            both = names.identity_of(command, os.environ)
-            both += f" {names.DIRECTORY}-{launched.checksum_of(command):08x}" * (RESUME_FROM not in os.environ)
-            os.environ[LOOPS_DIRECTORY] = os.path.join(urls.real(os.environ.get(CHECKPOINT_DIR, "")), both)
-        parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
-        self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
+            # Identify the run by the typed command: a shell script may change the ranks' arguments.
+            parent = urls.real(os.environ.get(CHECKPOINT_DIR, ""))
+            os.environ[LOOPS_DIRECTORY] = os.path.join(parent, names.identity_of(command, os.environ))
+            look_for_former_name(command)
+        self._path = os.environ[LOOPS_DIRECTORY]
         self.ending = Ending(is_kept=finished.is_kept(os.environ))
-        roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
+        roots = {"$CHECKPOINTS": os.path.dirname(self._path)} if os.environ.get(CHECKPOINT_DIR) else {}
         self.record = RunRecord(roots | {".": os.getcwd()})
         if command[0] != "seamark._program":
             os.environ[PARENT_PROGRAM] = launched.program_of(command)
@@ -180,44 +181,38 @@ class ScriptRun:
         self.record.rank = launched.own_rank()
 
     def _read(self, number: int) -> None:
-        ending = f"-{number}-{launched.checksum_of(self._argv):08x}" * (number > 1)
-        name, old_name = (path + ending for path in self._paths)
-        old_name += "-1" * os.path.isdir(f"{old_name}-1")
-        memory, program = launched.job_memory() if number else None, launched.program_of(self._argv)
+        """Opens the run of the set of ranks with this ``number``, which is 0 in a process that is no rank."""
+        ending = f"-{number}-{launched.checksum_of(self._argv):08x}" if number > 1 else ""
+        name = self._path + ending
         area = f"{launched.RECORD}{number} {ending}"
+        memory = launched.job_memory() if number else None
+        program = launched.program_of(self._argv)
+        self.identity = os.path.basename(name)
         self.record = record = RunRecord(self.record.roots, program, memory, area)
-        in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
-        discards = FROM_SCRATCH in os.environ and not in_memory
-        noted = (note.value for note in only(Note, record.read()) if note.name == PLACE)
-        continued = next((os.path.join(os.path.dirname(name), each) for each in noted), "")
-        self.identity, found = os.path.basename(name), ""
+        is_in_memory = any(not record.is_present(each) for each in only(TrainingStarted, record.read()))
+        self.directory = name
         if number:
-            has_old_name, first = old_name != name, name
-            name = directory.in_store(name, continued)
-            old_name = old_name if has_old_name and name == first else name
-            found = directory.find(name, old_name, record, self.sources, discards=discards, continued=continued)
-        self.directory, record.places = found or name, [found] * bool(found)
-        events = [*(record.read_index(found) if found else ()), *record.read()]
+            self._find_directory(name, discards=FROM_SCRATCH in os.environ and not is_in_memory)
+
+        events = record.read()
         trainings = only(TrainingStarted, events)
-        if (
-            found
-            and not trainings
-            and directory.saved_at(found)
-            and any(name.endswith("-1") for name in any_store(found).listing().folders)
-        ):
-            raise DamagedRecord(found, "it lists no training loop, but there is a saved state")
+        if record.places and not trainings:
+            _check_no_state_in(self.directory)
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
-        may_travel = number and os.environ.get(CHECKPOINT_DIR)
-        self.travel = Travel(record, area, number, self._argv) if may_travel else None
         states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
-        if self.travel and any(note.name == TRAVELS for note in only(Note, earlier)):
-            self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
+
+        self.travel = None
+        if number and os.environ.get(CHECKPOINT_DIR):
+            self.travel = Travel(record, area, number, self._argv)
+            if any(note.name == TRAVELS for note in only(Note, earlier)):
+                self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
         inherited = self._inherit(events, number) if number else []
-        if self.parent and not in_memory and not any(map(directory.saved_at, states.values())):
+        if self.parent and not is_in_memory and not any(map(directory.saved_at, states.values())):
             self._restore_outputs_of(self.parent)
+
         seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)
         self.seed = next(seeds, os.environ.get(AUTO_RESUME, ""))
-        self._prepare_replay([*inherited, *earlier], is_in_memory=bool(in_memory))
+        self._prepare_replay([*inherited, *earlier], is_in_memory=is_in_memory)
         self.watches_files = number > 0
         if self.travel:
             self.outputs.before_write = self._restore_directory
@@ -226,6 +221,16 @@ class ScriptRun:
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         if self.watches_files:
             self.outputs.before_script()
+
+    def _find_directory(self, name: str, *, discards: bool) -> None:
+        """Sets `directory`. If it has a run that this job continues, the record is read from there too."""
+        noted = (note.value for note in only(Note, self.record.read()) if note.name == PLACE)
+        continued = next((os.path.join(os.path.dirname(name), each) for each in noted), "")
+        name = directory.in_store(name, continued)
+        found = directory.find(name, self.record, self.sources, discards=discards, continued=continued)
+        self.directory = found or name
+        if found:
+            self.record.places = [found]
 
     def _inherit(self, events: list[Event], number: int) -> list[Event]:
         """Finds the parent of a run with ``--resume-from``. Returns the events that count as earlier attempts."""
@@ -598,6 +603,12 @@ class ScriptRun:
 
 
 _current: ScriptRun | None = None
+
+
+def _check_no_state_in(run: str) -> None:
+    """Raises `DamagedRecord` if a run whose record lists no training loop has the state of one."""
+    if directory.saved_at(run) and any(name.endswith("-1") for name in any_store(run).listing().folders):
+        raise DamagedRecord(run, "it lists no training loop, but there is a saved state")
 
 
 def current_run() -> ScriptRun | None:

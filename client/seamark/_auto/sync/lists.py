@@ -43,7 +43,7 @@ class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tr
         inode: is equal in the hard links of one file, and empty if it has no other.
         is_sparse: whether the file has holes.
         earlier: the `version` that each earlier machine of the run had last, the oldest first.
-        is_own: whether there was evidence that the path is the run's. Release 0.6.0 has stored any changed file.
+        is_own: whether there was evidence that the path is the run's. Only then is it sent again.
     """
 
     kind: Literal["file", "directory", "link"]

@@ -19,7 +19,6 @@ import torch
 from torch.utils.data import IterableDataset
 
 from seamark._base.job_settings import MAX_REPLAY
-from seamark._state import legacy
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
@@ -120,7 +119,7 @@ class Batches[Batch]:
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
-        position, STEPS.is_observed = legacy.with_states(position), True
+        STEPS.is_observed = True
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
         self._resized = None
@@ -369,9 +368,9 @@ class Batches[Batch]:
                 if taken == 1 and self._later_state and self._needs_later_state:
                     self._later_state()
                 is_real = taken == until or not (self._passes.has_skipped or self._passes.has_begun_again)
-                # A long run of passes begins with one whose generators are not saved. Digests of 0.3.0 may be 0.
+                # A long run of passes begins with one whose generators are not saved.
                 if is_real and (taken == until or not wanted.passes or 0 in wanted.passes[1]):
-                    is_same = is_same and wanted.digests.get(taken) in (None, 0, self._position.digests[taken])
+                    is_same = is_same and wanted.digests.get(taken) in (None, self._position.digests[taken])
             if resized:
                 return self._advance(resized.taken, resized)
         except StopIteration:

@@ -343,8 +343,7 @@ class Pass:
 
     def must_begin_again(self, saved: Mapping[str, Any]) -> bool:
         """Whether further batches of this pass can't lead to the place at which ``saved`` was taken on."""
-        # Earlier releases have not saved that place.
-        if "handed before" not in saved or not self.can_begin_again or self.loader is None:
+        if saved["handed before"] is None or not self.can_begin_again or self.loader is None:
             return False
         return self.handed > saved["handed before"] or not self.has_begun_like(saved)
 
@@ -362,7 +361,9 @@ class Pass:
 
     def catch_up(self, iterator: Any) -> None:
         """Discards the batches that the saved pass had yielded before it was taken on, and keeps the RNG state."""
-        due = self._saved.get("handed before", 0) if self._saved and self.can_begin_again else 0
+        due = 0
+        if self._saved and self.can_begin_again:
+            due = self._saved["handed before"] or 0
         if (before := BatchForm.saved_in(self._saved)) and before.is_resized_to(self.batching):
             due = rescaled(due, before.size, self.batching.size)
         if self.handed < due:

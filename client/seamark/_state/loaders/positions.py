@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
-from seamark._state import legacy
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
@@ -61,6 +60,12 @@ class Division(NamedTuple):
         if size and type(sampler).__name__ in ("DistributedSampler", "StatefulDistributedSampler"):
             return cls(ranks, size * sampler.num_replicas, in_turns=True)  # type: ignore[union-attr]
         return cls(ranks, (size or 1) * ranks, in_turns=False)
+
+    def estimated_for(self, ranks: int) -> Division:
+        """Returns the likely sharding of the same loader in a job with ``ranks`` ranks."""
+        if ranks == self.ranks:
+            return self
+        return Division(ranks, self.samples * ranks // self.ranks, in_turns=False)
 
 
 class Positions:
@@ -116,8 +121,9 @@ class Positions:
             return own, 0
         ranks = self.saved[1] if self.saved and max(steps) >= 0 else []
         saved = [Position(*of_rank[number]) for of_rank in ranks if number < len(of_rank)]
-        older = saved[self._rank % len(saved)] if saved else Position(division=tuple(division))
-        older = legacy.with_division(legacy.with_states(older), len(saved), division)
+        last_saved = saved[self._rank % len(saved)] if saved else Position(division=tuple(division))
+        if last_saved.division is None:
+            last_saved = last_saved._replace(division=tuple(division.estimated_for(len(saved))))
         others = [position for position in told if position]
         if not others:
             if step and not saved:
@@ -125,15 +131,15 @@ class Positions:
                     f"the state of step {step} has no position in a loader of live.data(): that loader starts from "
                     "the beginning"
                 )
-            return older, 0
+            return last_saved, 0
         if any(len({position.total for position in some}) > 1 for some in (others, saved)):
             tell_user(
                 "a rank has lost its position in live.data(), and the ranks take different numbers of batches: it "
                 "continues at the position of the rank that is furthest ahead, and may leave out samples"
             )
         ahead: Position = max(others, key=lambda position: position.total)
-        if Division(*older.division) == Division(*ahead.division) == division:
-            return older, ahead.total - older.total
+        if last_saved.division == ahead.division == division:
+            return last_saved, ahead.total - last_saved.total
         return ahead._replace(generator=None), 0
 
     def close(self) -> None:
@@ -233,10 +239,9 @@ def _for_batch_size(position: Position, loader: Any, before: Division, now: Divi
     if is_stream and position.states:
         return None
     count, passes = position.passes or (0, {})
-    # A StatefulDataLoader and an earlier release save no batching.
     saved = BatchForm.saved_in(passes.get(count - 1))
     if passes and not saved and before.samples == before.ranks:
-        # Up to release 0.6.0, this also stands for a loader that skips batches. The digests will tell.
+        # Without its batching, the saved loader may have had a batch size that was not seen. The digests will tell.
         return position
     former = (saved or present)._replace(size=before.samples * present.size // now.samples)
     if not former.is_resized_to(present):

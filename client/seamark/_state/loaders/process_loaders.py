@@ -99,7 +99,7 @@ def running_workers() -> list[tuple[Any, ...]]:
 def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
     """Registers the worker states from ``Metadata.workers``, to be restored at each loader's next pass.
 
-    ``saved`` is None in states written by earlier releases.
+    ``saved`` is None if they are not known.
     """
     if saved is None:
         return
@@ -136,8 +136,7 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
         _prepare_workers(loader, begin)
     if begin:
         put_back_counters(loader, begin["counters"])
-        # Earlier releases have not saved these.
-        put_back_orders(loader, begin.get("orders"))
+        put_back_orders(loader, begin["orders"])
         put_back_random_numbers(begin["random"])
     workers, running = Workers(loader.num_workers), None
     if (iterator := data_loader.persistent_iterator(loader)) is not None:

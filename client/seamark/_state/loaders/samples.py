@@ -22,7 +22,7 @@ MOST_AHEAD = 8
 
 
 class BatchForm(NamedTuple):
-    """How a pass over a DataLoader makes batches of its samples. It is saved as a tuple, so new fields come last.
+    """How a pass over a DataLoader makes batches of its samples. It is saved as a tuple.
 
     Attributes:
         size: the batch size; 0 if the loader has none.
@@ -50,9 +50,9 @@ class BatchForm(NamedTuple):
 
     @classmethod
     def saved_in(cls, saved_pass: Mapping[str, Any] | None) -> BatchForm | None:
-        """Returns the batching of a saved pass, or None if an earlier release has saved it."""
+        """Returns the batching of a saved pass, or None if it is not known."""
         fields = saved_pass and saved_pass.get(BATCHING)
-        return cls(*fields[: len(cls._fields)]) if fields else None
+        return cls(*fields) if fields else None
 
     def is_resized_to(self, now: BatchForm) -> bool:
         """Whether ``now`` has another batch size on the same ranks."""

@@ -353,9 +353,8 @@ def _dtypes() -> list[torch.dtype]:
 
 
 def _device(plain: int | str) -> torch.device:
-    """Converts a stored device to a ``torch.device``. Release 0.4.0 stored every GPU as "cuda"."""
-    place = True if plain == "cuda" else plain
-    return torch.device(place) if isinstance(place, str) else gpu.device_at(place)
+    """Converts a stored device to a ``torch.device``."""
+    return torch.device(plain) if isinstance(plain, str) else gpu.device_at(plain)
 
 
 def _numpy_scalar(dtype: str, data: bytes) -> Any:

@@ -541,7 +541,7 @@ def _is_simulator(node: Node) -> bool:
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Extracts the saved variables from a snapshot. Returns None for states written by earlier releases."""
+    """Extracts the saved variables from a snapshot. Returns None if it has none, as with ``call.live``."""
     saved = metadata(state).get("variables")
     whole = saved and {**saved, "tensors": saved["tensors"] | state.get(LARGE_VARIABLES, {})}
     return whole and leave_out.left_out().removed_from(whole)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._checkpoint_files.marks import CheckpointError
+from seamark._migrations.state import NewerState, check_version, upgrade, version_of
 from seamark._state.layout import check_divisible, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata
@@ -18,7 +19,7 @@ from seamark._storage.disk.directory import KEPT
 from seamark._storage.disk.state_directory import StateDirectory, name_of_part
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import is_complete
-from seamark._storage.memory.index import HasSnapshot, SnapshotFinder
+from seamark._storage.memory.index import HasSnapshot, SnapshotFinder, small_entry
 from seamark._storage.memory.sharing import own_host
 from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
@@ -41,6 +42,7 @@ class Origin(NamedTuple):
     attempt: str | None
     parts: list[Shard]
     differing: list[str]
+    version: int
 
 
 class StateReader:
@@ -59,9 +61,9 @@ class StateReader:
         """The incomplete steps that were skipped, newest first, each with the parts that it should have had."""
 
     def read_newest(self, template: Template, *, is_new_job: bool = False, only: int | None = None) -> Found | None:
-        """Returns this rank's state from the latest complete checkpoint, or None.
+        """Returns this rank's state from the latest complete checkpoint in the present form, or None.
 
-        If ``only`` is given, no other step is considered.
+        If ``only`` is given, no other step is considered. Raises `NewerState` if this release can't read the state.
         """
         parts = {*self._parts, *self._directory.parts()}
         told = gather(({part: self._directory.steps(part) for part in parts}, self._directory.snapshot_steps()))
@@ -77,6 +79,9 @@ class StateReader:
             try:
                 if newest := newest or (self._read_snapshot(step, template, regular) if step in of_snapshots else None):
                     break
+            except NewerState:
+                # After a fallback, later saves would replace that state.
+                raise
             except RestartAbort as abort:
                 # Unlike a periodic checkpoint, an emergency checkpoint may have each rank's own gradients.
                 if step in regular or not any(older < step for older in (*of_checkpoints, *regular)):
@@ -101,7 +106,7 @@ class StateReader:
         if only is None and (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
             self._directory.add(own)
-        return newest
+        return newest and newest._replace(state=upgrade(newest.state))
 
     def _regular_among(self, steps: set[int]) -> tuple[set[int], set[int]]:
         """Returns the steps that have some shares of a regular checkpoint, and those that have all.
@@ -118,6 +123,8 @@ class StateReader:
             self._directory.share_download(step)
         states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
         origin: Origin | None = of_rank(first, next(map(_origin, states.values()), None))
+        if origin:
+            check_version(origin.version, self._directory.path)
         saved_parts = origin.parts if origin and origin.parts else self._shards
         self._parts = self._shards
         if origin and origin.differing:
@@ -139,7 +146,10 @@ class StateReader:
     def _read_snapshot(self, step: int, template: Template, regular: Container[int]) -> Found | None:
         disk = self._directory
         when_damaged = f"a file of step {step} in {disk.path} does not match its checksum, and is not used"
-        finder = SnapshotFinder(disk.snapshots_together(step), own_host(), when_damaged, is_remote=disk.has_manifests)
+        files = disk.snapshots_together(step)
+        versions = [version_of(small_entry(file.description, KEYS["version"])) for file in files if file.description]
+        check_version(max(gather(max(versions, default=0))), disk.path)
+        finder = SnapshotFinder(files, own_host(), when_damaged, is_remote=disk.has_manifests)
         _, found = finder.restore(self._shards, template)
         return found and found._replace(source="disk", is_emergency=step not in regular)
 
@@ -298,8 +308,9 @@ def has_saved_state(directory: StateDirectory) -> bool:
 def _origin(state: Any) -> Origin | None:
     if state is None:
         return None
-    found = metadata(state if isinstance(state, dict) else {})
-    return Origin(found.get("attempt"), found.get("parts", []), found.get("differing", []))
+    saved = state if isinstance(state, dict) else {}
+    found = metadata(saved)
+    return Origin(found.get("attempt"), found.get("parts", []), found.get("differing", []), version_of(saved))
 
 
 def _reader(part: Shard, sees: list[bool], parts: Sequence[Shard]) -> int | None:

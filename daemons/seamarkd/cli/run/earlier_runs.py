@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from seamark._auto.record import directory, finished, names
-from seamark._auto.record.events import RunRecord, TrainingStarted, only, read_events
+from seamark._auto.record.events import TrainingStarted, only, read_events
 from seamark._auto.record.fingerprint import Sources
 from seamark._checkpoint_files.files import names_in, steps
 from seamark._objects.locations import any_store, store_at
@@ -37,7 +37,7 @@ def states_of(run: str, roots: Mapping[str, str]) -> dict[str, int]:
     """Returns the newest step in each directory that has a checkpoint of ``run``, the latest training loop last."""
     # The record's own search ignores a directory that can't be listed.
     has_folders = any(name.endswith("-1") for name in any_store(run).listing().folders)
-    events = [*RunRecord({}).read_index(run), *read_events(run)]
+    events = read_events(run)
     trainings = {each.number: each for each in only(TrainingStarted, events)}
     if has_folders and not trainings:
         raise UndecidedError(f"{run} has no record")

@@ -9,7 +9,7 @@ import torch
 
 from seamark._auto.trainers.frozen import FrozenWeights
 from seamark._base.exceptions import RestartAbort
-from seamark._state.encoding import from_bytes, pack, to_bytes
+from seamark._state.encoding import from_bytes, pack
 from seamark._state.loaders.batch_digest import digest_of_batch
 from support.released import released_wheel
 
@@ -17,20 +17,20 @@ TENSORS = [torch.arange(-6000.0, 3000).view(3, -1).T, torch.arange(7).bfloat16()
 WRITER = """
 import torch
 from seamark.integrations.frozen import FrozenWeights
-from seamark.live.own_state import from_bytes, to_bytes
-from seamark._replicas.state_format import pack
+from seamark.live.own_state import to_bytes
+from seamark.replicas.state_format import pack
 from seamark.training.batch_digest import digest_of_batch
 
-tensors, copy = torch.load("new.pt")
+tensors = torch.load("new.pt")
 stored = {"frozen": FrozenWeights(tensors).packed(), "digest": digest_of_batch([tensors, "text", 1.5])}
-torch.save({**stored, "copy": to_bytes(from_bytes(copy)), "skeleton": pack(tensors)[0]}, "old.pt")
+torch.save({**stored, "copy": to_bytes(tensors), "skeleton": pack(tensors)[0]}, "old.pt")
 """
 
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory: pytest.TempPathFactory) -> dict:
     directory = tmp_path_factory.mktemp("stored")
-    torch.save((TENSORS, to_bytes(TENSORS)), directory / "new.pt")
+    torch.save(TENSORS, directory / "new.pt")
     subprocess.run(
         [sys.executable, "-c", WRITER],
         cwd=directory,
@@ -53,5 +53,6 @@ def test_digests_of_batches_and_skeletons_are_the_same(stored: dict) -> None:
     assert pack(TENSORS)[0] == stored["skeleton"]
 
 
-def test_both_releases_read_the_small_objects_of_the_other(stored: dict) -> None:
+def test_small_objects_are_read_although_their_pickle_names_a_module_that_is_gone(stored: dict) -> None:
+    assert b"seamark.live.own_state" in stored["copy"]
     torch.testing.assert_close(from_bytes(stored["copy"]), TENSORS, rtol=0, atol=0)

@@ -66,6 +66,7 @@ class Loaders:
         return {
             "resting": resting.states_of(self._by_name(*names)),
             "made": dict(self._made),
+            "has_workers": None,
             "begun": self._begun,
             "generators": [generator.get_state() for generator in self._generators(*self._loops)],
         }
@@ -76,8 +77,8 @@ class Loaders:
             if self._made.get(name, (None,))[0] != epoch:
                 put_back_random_numbers(random_numbers)
                 make_loaders(self._trainer, self._loops[name], epoch)
-        # Only release 0.3.0 has saved this. Now each snapshot has the workers of all loaders.
-        for loader, had_workers in zip(self._of("validation"), saved.get("has_workers", ()), strict=False):
+        # This is None if the state has the workers themselves. Otherwise it tells which loaders had started theirs.
+        for loader, had_workers in zip(self._of("validation"), saved["has_workers"] or (), strict=False):
             if had_workers and persistent_iterator(loader) is None:
                 # Only their start draws a random number.
                 iter(loader)
@@ -97,8 +98,7 @@ class Loaders:
         """
         for generator, state in zip(self._generators(*self._loops), saved["generators"], strict=False):
             generator.set_state(state)
-        # Earlier releases have not saved these.
-        resting.put_back_states(self._by_name(*self._loops), saved.get("resting", {}))
+        resting.put_back_states(self._by_name(*self._loops), saved["resting"])
 
     def _by_name(self, *names: str) -> dict[str, Any]:
         return {f"{name} {number}": loader for name in names for number, loader in enumerate(self._of(name))}

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import csv
 import itertools
-import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -34,11 +33,10 @@ from seamark._auto.trainers.lightning.loop import (
 from seamark._base.logger_packages import is_logger_class
 from seamark._base.patching import replaced, wrapped
 from seamark._base.shown_paths import shown_path
+from seamark._migrations.run import lightning_note
 from seamark._torch.group import of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 
-OLD_NOTE = "lightning.json"
-"""The file in which releases up to 0.4.0 stored the log and checkpoint names that are now in the run record."""
 CONTINUED = ("WandbLogger", "MLFlowLogger")
 
 
@@ -134,10 +132,10 @@ class Files:
             table.go_back(*saved)
 
     def _read(self, directory: str) -> dict[str, Any]:
-        notes, found, prefix = self._recorded.notes, {}, f"{self._note} "
-        with contextlib.suppress(OSError, ValueError):
-            found = dict(json.loads(Path(directory, OLD_NOTE).read_text()))
-        if not (found := found | notes.get(self._note, {})):
+        notes = self._recorded.notes
+        prefix = f"{self._note} "
+        found: dict[str, Any] = lightning_note(directory) | notes.get(self._note, {})
+        if not found:
             tell_user("training resumes, but the run record lacks the names of its logs, so the logs may get new names")
         names = {self._recorded.portable(path): batches for path, batches in found.get("names", {}).items()}
         names |= {name.removeprefix(prefix): batches for name, batches in notes.items() if name.startswith(prefix)}
