@@ -82,8 +82,11 @@ for name in "${names[@]}"; do
         seaweedfs | azurite) ;;
         kubernetes) { has containerd ctr runc && has_cni_plugins; } || unpacked+=(containerd runc containernetworking-plugins) ;;
         python-tests)
-            version=$(python3 -c 'import sys; print(*sys.version_info[:2], sep=".")')
-            python3 -c 'import test.test_grammar' 2>/dev/null || installed+=("libpython$version-testsuite")
+            # Debian's package serves only Debian's own Python.
+            python=$(dirname "$0")/../.venv/bin/python
+            if [[ $(realpath --quiet "$python") == /usr/bin/* ]] && ! "$python" -c 'import test.test_grammar' 2>/dev/null; then
+                installed+=("lib$(basename "$(realpath "$python")")-testsuite")
+            fi
             ;;
         openssh) has sshd || unpacked+=(openssh-server) ;;
         slurm) has slurmd || unpacked+=(slurmd slurmctld slurm-client munge) ;;

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests --auto-resume with the frameworks and versions that docs/frameworks.md names and that CI does not install. Each
-# set is installed into a copy of .venv, which is removed afterwards.
+# set is installed into a copy of .venv, which is removed afterwards. A set that can't be installed there gets the
+# newest older Python on this host that its pins allow. Each of these needs a further 7 GB until the script ends.
 #
 #   scripts/test-frameworks.sh                       all sets
 #   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, loggers, oldest
@@ -12,15 +13,34 @@ cd "$(dirname "$0")/.."
 scripts/install.sh dev
 unset PYTHONDONTWRITEBYTECODE
 copy=$PWD/.venv-frameworks
-trap 'rm -rf "$copy"' EXIT
+trap 'rm -rf "$copy" "$copy"-3.*' EXIT
 PATH=$copy/bin:$PATH
+own_version=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 
-# Hard links make the copy at once. pip replaces files and does not write into them, so .venv stays as it is.
-install() {
+# Hard links make the copy at once. pip replaces files and does not write into them, so the original stays as it is.
+install_into_copy_of() { # the environment, the arguments of pip...
     rm -rf "$copy"
-    cp --archive --link .venv "$copy"
-    sed --in-place "1s|.*|#!$copy/bin/python|" "$copy/bin/seamark" "$copy/bin/torchrun"
-    python -m pip install --quiet --no-compile --disable-pip-version-check "$@"
+    cp --archive --link "$1" "$copy" &&
+        sed --in-place "1s|.*|#!$copy/bin/python|" "$copy/bin/seamark" "$copy/bin/torchrun" &&
+        # An old release of these has no wheel for a new Python, and its build would fail only after minutes.
+        "$copy/bin/python" -m pip install --quiet --no-compile --disable-pip-version-check \
+            --only-binary numpy,scipy,pandas,pyarrow,tokenizers "${@:2}"
+}
+
+install() {
+    local version environment
+    for version in $(scripts/find-python.sh --versions | sed -n "/^$own_version$/,\$p"); do
+        echo "== installing $* on Python $version"
+        environment=.venv
+        if [[ $version != "$own_version" ]]; then
+            environment=$copy-$version
+            rm -rf "$copy" # It is first in the PATH.
+            PYTHON=$version scripts/install.sh dev "$environment" </dev/null || continue
+        fi
+        install_into_copy_of "$environment" "$@" && return
+    done
+    echo "test-frameworks.sh: no Python on this host can install $*" >&2
+    exit 1
 }
 
 on_gpus() { # how many, the command...
@@ -58,7 +78,7 @@ for name; do
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         # This release can't be imported with an older torch.
-        PIP_CONSTRAINT=<(echo torch==2.15.0) install torchtitan==0.4.0 torch==2.15.0
+        install torchtitan==0.4.0 torch==2.15.0
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
@@ -86,7 +106,7 @@ for name; do
         ;;
     megatron)
         # This release needs torch.jit.script at its import, and torch 2.16 has removed that.
-        PIP_CONSTRAINT=<(echo 'torch==2.14.*') install megatron-core==0.16.1 'torch==2.14.*'
+        install megatron-core==0.16.1 'torch==2.14.*'
         on_gpus 4 python -m pytest --long tests/gpu/test_megatron_on_gpus.py
         on_gpus 4 python -m pytest -m "not proof" tests/gpu/test_megatron_on_gpus.py
         ;;

@@ -36,12 +36,14 @@ class Pair(NamedTuple):
     """A version, or the path of the program."""
     torch: str
     scripts: tuple[str, ...] = ("test.sh", "test-gpu.sh")
+    numpy: str | None = None
+    """By default, the latest release."""
 
 
 PAIRS = (
-    Pair("3.15", "2.16"),
-    Pair("3.11", "2.14", ("test-gpu.sh",)),  # It has ProcessGroupNCCL, which the newest torch lacks.
-    Pair("3.11", "2.6", ("test.sh",)),  # The simulated GPUs need a torch for CUDA 13.
+    Pair((ROOT / ".python-version").read_text().strip(), "2.16"),
+    Pair("3.14", "2.14", ("test-gpu.sh",)),  # It has ProcessGroupNCCL, which the newest torch lacks.
+    Pair("3.12", "2.6", ("test.sh",), numpy="1.26"),  # The simulated GPUs need a torch for CUDA 13.
 )
 
 
@@ -81,7 +83,10 @@ def failed_steps(pair: Pair) -> list[str]:
         if not (python := find_python(pair.python, place)):
             return [f"there is no Python {pair.python}: put python{pair.python} or micromamba into the PATH"]
         # This also replaces a constraint in pip's settings, which may hide the newest torch.
-        (place / "constraints").write_text(f"torch=={pair.torch}.*\n")
+        pins = [f"torch=={pair.torch}.*"]
+        if pair.numpy:
+            pins.append(f"numpy=={pair.numpy}.*")
+        (place / "constraints").write_text("\n".join(pins))
         scripts = place / "seamark/scripts"
         variables = {"PYTHON": python, "PIP_CONSTRAINT": str(place / "constraints")}
         is_cloned = succeeds("git", "-c", "advice.detachedHead=false", "clone", "--quiet", ROOT, scripts.parent)
@@ -92,14 +97,14 @@ def failed_steps(pair: Pair) -> list[str]:
             "test.sh": (scripts / "provision.sh", "postgresql", "--", scripts / "test.sh", "--tier=1", "--tier=2"),
             "test-gpu.sh": (scripts / "test-gpu.sh",),
         }
-        return [name for name in pair.scripts if not succeeds(*commands[name], CI="true")]
+        return [name for name in pair.scripts if not succeeds(*commands[name], CI="true", PYTHON=python)]
 
 
 def find_python(wanted: str, place: Path) -> str | None:
     if os.path.isabs(wanted):
         return wanted
-    # pyenv has a program for each version, which fails unless that version is chosen.
-    if shutil.which(f"python{wanted}") and (found := output_of(f"python{wanted}", "import sys; print(sys.executable)")):
+    found = subprocess.run([ROOT / "scripts/find-python.sh", wanted], capture_output=True, text=True).stdout.strip()
+    if found:
         return os.path.realpath(found)  # The containers of some tests would lack a link in another directory.
     create = ("micromamba", "create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
     if shutil.which("micromamba") and succeeds(*create, "--prefix", place / "python", f"python={wanted}"):

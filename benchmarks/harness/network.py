@@ -7,7 +7,6 @@ A host that is cut off keeps its link and its addresses, and its packets are dro
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import random
@@ -20,12 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-CLONE_NEWNET = 0x40000000
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 MTU = 1_500
 DEVICE = "tun0"
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class NoNamespaces(Exception):
@@ -53,8 +50,7 @@ class Host:
         """Calls it in a thread on this host: the sockets that it makes, also in threads of its own, are this host's."""
 
         def there() -> T:
-            if _libc.setns(self.namespace, CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            os.setns(self.namespace, os.CLONE_NEWNET)
             return work()
 
         return _in_a_thread(there)
@@ -170,8 +166,10 @@ def _make_host(address: str) -> Host:
     """A namespace, made by a thread that stays in it only so long."""
 
     def make() -> Host:
-        if _libc.unshare(CLONE_NEWNET):
-            raise NoNamespaces(f"unshare: {os.strerror(ctypes.get_errno())}")
+        try:
+            os.unshare(os.CLONE_NEWNET)
+        except OSError as error:
+            raise NoNamespaces(f"unshare: {error.strerror}") from error
         namespace = os.open(f"/proc/self/task/{threading.get_native_id()}/ns/net", os.O_RDONLY)
         try:
             tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)

@@ -10,6 +10,7 @@ import os
 import platform
 import subprocess
 import sys
+import sysconfig
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -45,9 +46,9 @@ class Peer:
 
 
 def default_directory(package: str) -> Path:
-    """Where the environment of a package is kept between runs."""
+    """Where the environment of a package is kept between runs. It borrows torch, so it needs the same Python."""
     cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(cache) / "seamark" / "bench" / package
+    return Path(cache) / "seamark" / "bench" / f"python{sysconfig.get_python_version()}" / package
 
 
 def _run(*arguments: str) -> str:
@@ -81,8 +82,12 @@ def ensure(directory: Path, requirement: str, module: str) -> Peer:
     purelib = _run(str(python), "-c", "import sysconfig; print(sysconfig.get_path('purelib'))")
     Path(purelib, "borrowed_torch.pth").write_text(f"{Path(torch.origin).parents[1]}\n")
     tag = NEWER_GLIBC.get(package)
-    wanted = _wheel_for_any_glibc(python, requirement, tag, directory / "wheel") if tag else requirement
-    _run(str(python), "-m", "pip", "install", "--quiet", wanted, *PIP_ARGUMENTS.get(package, ()))
+    try:
+        wanted = _wheel_for_any_glibc(python, requirement, tag, directory / "wheel") if tag else requirement
+        _run(str(python), "-m", "pip", "install", "--quiet", wanted, *PIP_ARGUMENTS.get(package, ()))
+    except PeerUnavailable as error:
+        advice = "benchmarks/methods.md names the Python that each peer needs"
+        raise PeerUnavailable(f"{error} (on Python {sysconfig.get_python_version()}; {advice})") from error
     return Peer(python, _version(python, package, module))
 
 

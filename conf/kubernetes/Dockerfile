@@ -1,8 +1,9 @@
 # The image of all pods. Build it in the root of the checkout:
 #   docker build -f conf/kubernetes/Dockerfile -t registry.example.org/seamark:0.7.0 .
 #
-# pip installs torch with CUDA. A base image that has torch, such as pytorch/pytorch, works too.
-FROM python:3.12-slim
+# pip installs torch with CUDA. A base image that has torch, such as pytorch/pytorch, works too,
+# if its Python is 3.12 or newer.
+FROM python:3.15-slim
 
 COPY setup.py setup.cfg pyproject.toml README.md LICENSE /src/
 COPY client /src/client

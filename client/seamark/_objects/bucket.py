@@ -7,6 +7,7 @@ DataLoader workers may use obstore too. Each request has its own socket, so thre
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import select
 import signal
@@ -72,8 +73,8 @@ class Bucket(ObjectStore):
         return self._begin("read", [key], into=into)
 
     def delete(self, keys: Sequence[str]) -> None:
-        for first in range(0, len(keys), KEYS_PER_DELETE):
-            self._begin("delete", keys[first : first + KEYS_PER_DELETE])()
+        for batch in itertools.batched(keys, KEYS_PER_DELETE):
+            self._begin("delete", batch)()
 
     def warn_of_service(self, key: str) -> None:
         """Tells the user if the service ignores conditional writes, or bills deleted objects.

@@ -13,8 +13,8 @@ from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.loading import load
 from support.pods import MANIFESTS, manifest, manifests
 
-RELEASES = ("1.31", "1.34")
-"""The oldest release that knows all fields, and a newer one."""
+RELEASES = ("1.31", "1.37")
+"""The oldest release that knows all fields, and the latest one."""
 RESOURCES = [resource for resource in manifests() if resource["kind"] != "Kustomization"]
 
 
