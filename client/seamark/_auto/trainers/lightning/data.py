@@ -135,8 +135,7 @@ class Loaders:
         return [] if combined is None else list(combined.flattened)
 
     def _generators(self, *names: str) -> list[torch.Generator]:
-        parts = (part for name in names for loader in self._of(name) for part in _samplers(loader))
-        return [part.generator for part in parts if isinstance(getattr(part, "generator", None), torch.Generator)]
+        return _generators([loader for name in names for loader in self._of(name)])
 
     def _samplers_with_epoch(self) -> list[Any]:
         parts = (part for loader in self._of("training") for part in _samplers(loader))
@@ -250,6 +249,16 @@ def _after(first: Callable[[], None], batches: Iterator[Any]) -> Iterator[Any]:
     first()
     while (batch := next(batches, None)) is not None:
         yield batch
+
+
+def generators_of(trainer: Any) -> list[torch.Generator]:
+    """Returns the generators of the training loaders and their samplers."""
+    return _generators(fetcher_of(trainer).combined_loader.flattened)
+
+
+def _generators(loaders: list[Any]) -> list[torch.Generator]:
+    parts = (part for loader in loaders for part in _samplers(loader))
+    return [part.generator for part in parts if isinstance(getattr(part, "generator", None), torch.Generator)]
 
 
 def _samplers(loader: Any) -> Iterator[Any]:
