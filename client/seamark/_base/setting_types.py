@@ -181,7 +181,7 @@ class JobSetting[T]:
             raise ValueError(f"{self.name}={text} {problem}") from None
 
     def read_or_default(self, environ: Mapping[str, str]) -> T:
-        """Like `read`, for a daemon. The command of an earlier release may have submitted an invalid value."""
+        """Like `read`, for a daemon. A job's invalid value must not end the daemon."""
         with contextlib.suppress(ValueError):
             return self.read(environ)
         return self.default

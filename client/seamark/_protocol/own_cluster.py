@@ -1,8 +1,8 @@
 """Finds a user's cluster from this host. The commands, the daemons and the library all ask this module.
 
 Configured addresses come first. By default the daemons listen on unix sockets in a private directory. A running cluster
-may have other addresses: those that its ``seamark up`` had, or TCP ports if release 0.1.0 started it. A cluster of
-another user is never used, unless it is shared.
+may have other addresses: those that its ``seamark up`` had. A cluster of another user is never used, unless it is
+shared.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from seamark._objects.store import BucketUnreachableError
 def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
     """Reports the exception that ends the script, if it comes from an outage or a training has begun. It never raises.
 
-    The fork server, also that of an earlier release, looks this function up by name.
+    The fork server looks this function up by name.
 
     ``earlier_state`` is the run's directory, if an earlier job has saved a state there.
     """
