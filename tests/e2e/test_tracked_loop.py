@@ -32,4 +32,4 @@ def test_a_hang_is_found_and_explained(tmp_path):
         (incident,) = run.incidents()
         assert re.search(r"no rank makes progress for \d+ s: rank 1 waits at \S+ in load_batch", run.text())
     assert incident["failures"][0]["rank"] == 1
-    assert "in load_batch" in incident["failures"][0]["cause"]["text"]
+    assert "in load_batch" in incident["failures"][0]["places"][0]["text"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     RANKS,
     Acknowledged,
@@ -142,7 +143,7 @@ def to_the_lighthouse[T: Message](effects: list[Effect], kind: type[T]) -> list[
 
 
 def lost_node(node: str, rank: int, sequence: int) -> FailureEvent:
-    cause = Cause(kind="node", text=f"node {node} is gone")
+    cause = Cause(kind="node", text=f"node {node} is gone", code=cause_codes.ONLY_SILENT)
     failure = Failure("lost", f"job/{rank}", f"g0r{rank}", rank, node, 0, cause, -1.0, 0.0, 0.0, "missed heartbeats")
     return FailureEvent("job", RANKS, 1, sequence, failure)
 

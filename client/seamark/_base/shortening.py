@@ -11,9 +11,9 @@ LISTED = 8
 NOTE_IN_LOG = "seamark note: "
 """Begins a line in a rank's log which ``seamark run`` does not print."""
 UNPROTECTED = "not protected: "
-"""The prefix of a message saying that a run gets no snapshots. Releases up to 0.6.0 search for it."""
+"""The prefix of a message saying that a run gets no snapshots."""
 RUN_WITH = ", run the command with "
-"""Precedes the options, in a shell's syntax, that end a message. Releases up to 0.6.0 search for it."""
+"""Precedes the options, in a shell's syntax, that end a message."""
 WHOLE_LIST = "\nall of them: "
 """Separates a warning that abbreviates a list of names from the complete list."""
 

@@ -11,7 +11,7 @@ import os
 import signal
 import time
 
-from seamark._base.environment import DRILL, DrillStage
+from seamark._base.environment import DRILL
 from seamark._engine.pacing import NEVER
 from seamark._engine.training_run import TrainingRun
 from seamark._state.schema import Metadata
@@ -40,7 +40,7 @@ def is_time_to_kill(steps: int, seconds: float) -> bool:
 def prepare_drill(run: TrainingRun, state: TrackedState, saved: Metadata) -> Drill | None:
     """Returns the drill of a training run, or None if it gets none. Call it on all ranks, after ``run.restore``."""
     had_drill = saved.get("has_drill", False)
-    # Also the states from before the drill have the mark, because a later job may resume from one of them.
+    # Mark every state, so that a job that resumes from an early one runs no second drill.
     state.has_drill = had_drill or DRILL in os.environ
     if DRILL not in os.environ:
         return None
@@ -48,8 +48,6 @@ def prepare_drill(run: TrainingRun, state: TrackedState, saved: Metadata) -> Dri
         call_off_drill("an earlier job of this run had --drill, and a run gets only one")
     elif has_used_wrapper():
         call_off_drill("the script uses seamark.Wrapper. To test its restart in process, use seamark fail")
-    elif os.environ[DRILL] == DrillStage.ASKED:
-        tell_user("there is no drill, because the coordinator has an earlier release of Seamark")
     return Drill(run) if on_all_ranks(is_drill_due()) else None
 
 

@@ -9,10 +9,7 @@ from typing import NamedTuple
 from seamark._objects.credentials import without_secrets
 
 UNREACHABLE = "the bucket is unreachable"
-"""Part of the message of each request that has failed in an outage.
-
-Up to 0.6.0, ``seamark run`` looks for it in the result of a job to choose its exit code, so don't reword it.
-"""
+"""Part of the message of each request that has failed in an outage."""
 LISTENERS: list[Callable[[str], None]] = []
 """The functions that show the user news of a bucket, such as that a request waits for it."""
 

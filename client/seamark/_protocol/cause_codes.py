@@ -1,7 +1,6 @@
 """The values of ``Cause.code``, which say what the ``kind`` of a cause leaves open.
 
 The sender of a cause sets its code, so no program has to read its text.
-A receiver treats an unknown code like `OTHER`.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 from seamark._protocol.messages import FailureEvent
 
 OTHER = "other"
-"""None of the following. Releases up to 0.6.0 leave the code empty, as do causes that could have none of them."""
+"""None of the following. A cause that could have none of them may leave its code empty."""
 JOB_HANG = "job hang"
 """No rank makes progress. The failure's rank is only the one that has reported this last, not the culprit."""
 ONLY_SILENT = "only silent"
@@ -34,7 +33,7 @@ UNCAUGHT = "uncaught"
 OF_EXCEPTIONS = frozenset({BAD_STEP, NO_STORE, NO_BUCKET, PEER_GONE, UNCAUGHT})
 """The codes of an exit that an exception has caused."""
 
-BAD_STEP_CLASS = "seamark.snapshots.verdicts.BadStep"
+BAD_STEP_CLASS = "seamark._engine.bad_steps.verdicts.BadStep"
 BY_CLASS = {
     BAD_STEP_CLASS: BAD_STEP,
     "seamark.inprocess.exceptions.StoreUnreachableError": NO_STORE,
@@ -46,9 +45,8 @@ BY_CLASS = {
 def without_reporter(event: FailureEvent) -> FailureEvent:
     """Returns the event as users get it. A hang of the whole job then names the job, and no rank or node.
 
-    On the wire it keeps the reporter, from which a coordinator of any release finds the process and its node.
+    On the wire it keeps the reporter, from which the coordinator finds the process and its node.
     """
-    # After an upgrade, a running rank of 0.2.0 has this file beside its own messages, which have no codes.
-    if getattr(event.failure.cause, "code", "") != JOB_HANG:
+    if event.failure.cause.code != JOB_HANG:
         return event
     return replace(event, failure=replace(event.failure, member=event.job, rank=-1, node=""))

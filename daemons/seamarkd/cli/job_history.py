@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from typing import Any
 
 import msgspec
 
@@ -17,6 +18,7 @@ from seamark._objects.mount import Mount
 from seamark._objects.store import ObjectStore
 from seamark._protocol.messages import FaultCost, Incident, ResumeCheck
 from seamarkd.config.directories import standalone_directory
+from seamarkd.coordinator.storage.migrations.incidents import upgrade_incidents
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.errors import CommandError
@@ -27,6 +29,8 @@ from seamarkd.views.text import date_and_time
 FOLDER = "_seamark.jobs"
 NAME = re.compile(r"(\w+)\.([0-9a-f]+)\.(\d+)\.json")
 PATIENCE = 5.0
+VERSION = 2
+"""The version of the format. A file without one has version 1."""
 
 
 class PastJob(msgspec.Struct):
@@ -58,6 +62,7 @@ class PastJob(msgspec.Struct):
     continues_from: int = 0
     protected_step: int = 0
     arguments: list[str] | None = None
+    version: int = VERSION
 
     def summary(self, *, is_last: bool) -> str:
         """Describes where and when the job ran, and how it ended."""
@@ -108,8 +113,15 @@ def read(store: ObjectStore, run: str = "") -> list[PastJob]:
     jobs = []
     for name in {each[2]: each[0] for each in found if run in ("", each[1])}.values():
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-            jobs.append(msgspec.json.decode(store.get(name), type=PastJob))
+            jobs.append(_decode(store.get(name)))
     return sorted(jobs, key=lambda job: job.began)
+
+
+def _decode(data: bytes) -> PastJob:
+    stored = msgspec.json.decode(data, type=dict[str, Any])
+    if stored.pop("version", 1) < VERSION:
+        upgrade_incidents(stored.get("incidents", []))
+    return msgspec.convert(stored, PastJob, str_keys=True)
 
 
 def write(store: ObjectStore, job: PastJob) -> None:

@@ -10,7 +10,6 @@ import re
 
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause, Failure
-from seamarkd.common.older_releases import coded_cause
 
 MISSED_HEARTBEATS = "missed heartbeats"
 NEVER_HEARD = "never heard"
@@ -30,59 +29,47 @@ FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
 """Detectors for node losses that no lighthouse observed, and that therefore happened some time before detection."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}
 IS_GONE = "is gone"
-"""The end of the cause text of a node that is only silent. Daemons up to 0.6.0 search for it."""
+"""The end of the cause text of a node that is only silent."""
 UNKNOWN = "unknown"
 """The incarnation of a lost process that no agent has announced."""
 NO_RANK_WORKS = "no rank makes progress"
-"""Prefix of the cause text of a job-wide hang. Daemons up to 0.6.0 search for it."""
+"""Prefix of the cause text of a job-wide hang."""
 BAD_STEP = f"{cause_codes.BAD_STEP_CLASS}:"
 """Begins the last line of the traceback of the exception that rolls all ranks back after a bad step."""
-A_DRILL = "drill: "
-"""Prefix of the cause text of the kill by ``seamark run --drill``. Commands up to 0.6.0 search for it."""
-PLANNED = frozenset({"joined", "left", "discarded"})
+PLANNED = frozenset({"joined", "restart", "left", "discarded"})
 """The cause kinds of planned restarts, which do not count as faults."""
-_BAD_STEP_MESSAGE = re.compile(rf"(?:[^:]* code \d+: )?{re.escape(BAD_STEP)}(.*)")
-
-
-def code_of(cause: Cause) -> str:
-    """Returns the code of a cause of any release."""
-    return coded_cause(cause).code
+_BAD_STEP_MESSAGE = re.compile(r"\bBadStep:(.*)")
 
 
 def follows_from_peer(cause: Cause) -> bool:
     """Whether the error only says that another rank is gone."""
-    return cause.communication or code_of(cause) == cause_codes.PEER_GONE
+    return cause.communication or cause.code == cause_codes.PEER_GONE
 
 
 def hangs_with_its_job(failure: Failure) -> bool:
     """Whether the whole job hangs, and not only this rank."""
-    return failure.kind == "faulted" and code_of(failure.cause) == cause_codes.JOB_HANG
+    return failure.kind == "faulted" and failure.cause.code == cause_codes.JOB_HANG
 
 
 def is_only_silent(failure: Failure) -> bool:
     """Whether a node was declared lost for no other reason than its silence."""
-    return failure.detector in (MISSED_HEARTBEATS, NEVER_HEARD) and code_of(failure.cause) == cause_codes.ONLY_SILENT
+    return failure.detector in (MISSED_HEARTBEATS, NEVER_HEARD) and failure.cause.code == cause_codes.ONLY_SILENT
 
 
 def is_bad_step(cause: Cause) -> bool:
     """Whether the cause is a rollback after a bad step. Which rank reports it first says nothing about its host."""
-    return code_of(cause) == cause_codes.BAD_STEP
+    return cause.code == cause_codes.BAD_STEP
 
 
 def bad_step_in(text: str) -> str:
     """Returns the message of the exception in the text of a cause for which `is_bad_step` holds, for display."""
-    found = _BAD_STEP_MESSAGE.match(text)
+    found = _BAD_STEP_MESSAGE.search(text)
     return found[1].strip() if found else ""
 
 
 def is_drill(cause: Cause) -> bool:
     """Whether the cause is the kill by ``seamark run --drill``."""
-    return code_of(cause) == cause_codes.DRILL
-
-
-def is_own(cause: Cause) -> bool:
-    """Whether the cause is an exception of the wrapped function that comes again unless the function gets further."""
-    return coded_cause(cause).is_own
+    return cause.code == cause_codes.DRILL
 
 
 def is_planned(failure: Failure) -> bool:

@@ -12,7 +12,6 @@ from seamark._base.shortening import shortened, without_full_stop
 from seamark._failures.kinds import PEER_IS_GONE
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause
-from seamarkd.common.older_releases import is_older_bucket_error
 
 ABORT_EXIT_CODE = 130
 """Exit code of a worker that raised RestartAbort. The job ends without a restart."""
@@ -121,7 +120,7 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
     recorded = next((line for line in log_tail[-2:] if line.startswith(RECORDED_ERROR)), "")
     error = recorded.removeprefix(RECORDED_ERROR).strip()
     # An error file names a class without its module, so only the traceback shows Seamark's own exceptions.
-    code = _own_code(raised)
+    code = code_of_exception(raised)
     if code or not error:
         error = shortened(raised, LONGEST_EXCEPTION)
     if not error:
@@ -130,10 +129,8 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
     return Cause("exit", status, f"{whose}exited with code {status}: {error}", code=code)
 
 
-def _own_code(exception: str) -> str:
+def code_of_exception(exception: str) -> str:
     """Returns the code for the last line of a traceback if its class is one of Seamark's, and else an empty string."""
-    if is_older_bucket_error(exception):
-        return cause_codes.NO_BUCKET
     return cause_codes.BY_CLASS.get(exception.partition(":")[0], "")
 
 

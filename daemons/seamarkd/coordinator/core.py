@@ -16,6 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from seamark._protocol.messages import (
+    IS_UNHEARD,
     AbortJob,
     Acknowledged,
     Beat,
@@ -88,7 +89,7 @@ from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.user_requests import UserRequests
 from seamarkd.coordinator.handlers.waits import Waits
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
-from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist_and_answer
 from seamarkd.coordinator.model.jobs.job import Job, uses_node
 from seamarkd.coordinator.model.jobs.record import JobRecord, restored
@@ -391,7 +392,7 @@ class Coordinator:
         job = self.jobs[kept.spec.name] = restored(now, kept, incidents)
         job.ranks.request = self.cluster.next_request()
         if job.state not in ENDED:
-            job.texts.sentence = UNHEARD
+            job.texts.begin(IS_UNHEARD)
         if job.places.placement and job.state in ("STARTING", "RUNNING"):
             # The lighthouse may not know that ranks have moved, and would refuse them. The nodes wait until it does.
             job.ranks.roster_request, job.ranks.roster_due = self.cluster.next_request(), now

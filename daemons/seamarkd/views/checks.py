@@ -36,8 +36,3 @@ def first_difference(checks: Iterable[ResumeCheck]) -> ResumeCheck | None:
 def difference_of(job: JobStatus) -> str:
     """Returns the text of a job's first difference, or an empty string."""
     return job.checks.difference.verdict.text if job.checks and job.checks.difference else ""
-
-
-def notes_of(job: JobStatus) -> list[str]:
-    """Returns a job's notes, without the one that repeats its difference for the commands of earlier releases."""
-    return [note for note in job.notes if note != difference_of(job)]

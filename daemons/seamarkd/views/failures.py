@@ -19,7 +19,7 @@ from seamark._protocol.messages import (
     Incident,
     Incidents,
 )
-from seamarkd.common.detectors import LOST_NODE, bad_step_in, code_of, is_bad_step, is_drill, is_planned, kind_in_words
+from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_drill, is_planned, kind_in_words
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
 
@@ -43,7 +43,7 @@ def describe(failure: Failure, *alike: Failure) -> str:
     text = first_line(failure.cause.text)
     if is_bad_step(failure.cause):
         return f"{A_BAD_STEP}{bad_step_in(text)}"
-    if failure.cause.kind == "joined" or is_drill(failure.cause):
+    if failure.cause.kind in ("joined", "restart") or is_drill(failure.cause):
         return text
     verb = kind_in_words(failure)
     if is_planned(failure):
@@ -67,7 +67,7 @@ def further_failures(incident: Incident) -> list[Failure]:
 
 
 def outcome_in_words(outcome: str) -> str:
-    """Describes the outcome of an incident. That of a later release is shown as it is."""
+    """Describes the outcome of an incident."""
     return OUTCOME_WORDS.get(outcome, outcome)
 
 
@@ -104,7 +104,7 @@ def first_check(failure: Failure) -> str:
     cause, node = failure.cause, failure.node
     if cause.kind == "signal" and cause.status in CRASHES:
         return "It crashed in native code. Its log has the Python stack if you use the wrapper or PYTHONFAULTHANDLER=1."
-    if cause.kind == "signal" and cause.status > 0 and code_of(cause) != cause_codes.NO_MEMORY:
+    if cause.kind == "signal" and cause.status > 0 and cause.code != cause_codes.NO_MEMORY:
         if cause.status != signal.SIGKILL:
             return "Another program or a user has sent this signal, not Seamark."
         return (

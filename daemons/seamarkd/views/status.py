@@ -34,7 +34,6 @@ from seamark._protocol.messages import (
 from seamark._protocol.releases import Mismatch
 from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import ENDED, first_line, workers_called
-from seamarkd.common.older_releases import coded_status
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
 from seamarkd.views.activity import activity_of
@@ -424,10 +423,10 @@ def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:
 
 def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> None:
     """Adds the jobs and their ranks. ``waiting`` says what the quorum of each job waits for."""
-    active = [coded_status(job) for job in coordinator.jobs if job.state not in ENDED]
+    active = [job for job in coordinator.jobs if job.state not in ENDED]
     ended = _ended_jobs(coordinator)
     report.more_ended = max(0, len(ended) - ENDED_SHOWN)
-    for job in [*active, *map(coded_status, ended[-ENDED_SHOWN:])]:
+    for job in [*active, *ended[-ENDED_SHOWN:]]:
         runs = job.state not in (*ENDED, "PENDING")
         news = waiting.get(job.job) if runs else job.result
         sentence = news or activity_of(job)
@@ -448,8 +447,6 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
             report.add("warning", f"job {job.job}: {warning}", job.job)
         unprotected = {note.text for note in job.coded_notes if note.code == NOT_PROTECTED}
         for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
-            if note == difference_of(job):
-                continue
             text = f"job {job.job}: {without_whole_list(note)}"
             report.add("warning" if note in unprotected else "note", text, job.job)
         if job.checks and job.checks.counts:

@@ -18,11 +18,10 @@ from seamark._protocol.messages import (
     ResumeCheck,
 )
 from seamarkd.common.detectors import is_bad_step, is_planned
-from seamarkd.common.jobs import FAILED_STATES, first_line
-from seamarkd.common.older_releases import coded_status, with_outcomes
+from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
 from seamarkd.views.activity import KINDS_OF_RESTARTS, activity_of
-from seamarkd.views.checks import counts_line, notes_of, suspect_lines
+from seamarkd.views.checks import counts_line, suspect_lines
 from seamarkd.views.failures import (
     describe,
     first_check,
@@ -160,8 +159,6 @@ def job_view(
         every_rank: whether to show all ranks.
         pace: the job's step times, or None if the coordinator's release does not report them.
     """
-    status = coded_status(status)
-    incidents = with_outcomes(incidents, has_failed=status.state in FAILED_STATES)
     sentence = status.result or activity_of(status)
     slowness = status.slowness
     shown = incidents[-INCIDENTS_SHOWN:][::-1]
@@ -190,7 +187,7 @@ def job_view(
         warnings=[*warnings(status).values(), *uneven],
         fault_cost=fault_cost(status),
         protection=protection_facts(status),
-        notes=notes_of(status),
+        notes=status.notes,
         losses=job_chart(pace.losses, [check.verdict for check in checks]) if pace else None,
         checks=[_check(check) for check in reversed(checks)],
         counts=counts_line(status.checks.counts) if status.checks else "",

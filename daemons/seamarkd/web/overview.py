@@ -181,9 +181,8 @@ def _fault_lines(faults: Iterable[Fault], submitted: Mapping[str, float]) -> lis
 def _fault_line(fault: Fault) -> FaultLine:
     outcome = "" if fault.outcome == UNDECIDED else outcome_in_words(fault.outcome)
     text = describe(fault.failure)
-    if fault.failure.cause.kind == "hang" and len(lines := fault.failure.cause.text.splitlines()) > 1:
-        # The second line names the rank that the others wait for.
-        text = f"hang on {fault.failure.node}: {lines[1]}"
+    if fault.failure.cause.kind == "hang" and fault.failure.places:
+        text = f"hang on {fault.failure.node}: {fault.failure.places[0].text}"
     # All ranks of a lost node are lost in the same moment.
     key = f"{fault.failure.member}-{fault.failure.published_at:.6f}"
     return FaultLine(key, fault.at, fault.job, shortened(text, SENTENCE_SHOWN), outcome)

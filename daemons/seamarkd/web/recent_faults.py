@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from seamark._protocol.messages import RANKS, UNDECIDED, Event, Failure, FailureEvent, Incident, JobStatus, Snapshot
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.event_cursor import EventCursor
-from seamarkd.common.older_releases import coded_status, with_outcomes
 
 KEPT = 200
 EXPLAINED = 24
@@ -37,7 +36,7 @@ class Fault:
     def is_vague(self) -> bool:
         """Whether a part of its cause is missing: how the process ended, or where ranks hang."""
         cause = self.failure.cause
-        return (cause.kind == "signal" and cause.status == 0) or (cause.kind == "hang" and "\n" not in cause.text)
+        return (cause.kind == "signal" and cause.status == 0) or (cause.kind == "hang" and not self.failure.places)
 
     @property
     def is_incomplete(self) -> bool:
@@ -96,7 +95,7 @@ class RecentFaults:
     def observe(self, jobs: Iterable[JobStatus]) -> None:
         """Lets undecided faults be asked for again, if the coordinator has decided more about their job."""
         before = self._decided
-        self._decided = {job.job: coded_status(job).outcomes for job in jobs}
+        self._decided = {job.job: job.outcomes for job in jobs}
         for fault in self._faults.values():
             if fault.outcome == UNDECIDED and before.get(fault.job) != self._decided.get(fault.job):
                 fault.asked = False
@@ -112,7 +111,7 @@ class RecentFaults:
             Whether a fault has changed.
         """
         # A process may hang several times, and the incident of a hang may name another rank.
-        known = {_key(failure): (failure, one.outcome) for one in with_outcomes(incidents) for failure in one.failures}
+        known = {_key(failure): (failure, one.outcome) for one in incidents for failure in one.failures}
         changed = False
         for fault in self._faults.values():
             if fault.job == job and fault.is_incomplete and _key(fault.failure) in known:

@@ -208,6 +208,14 @@ train()
 
 TWO = (*TORCH, "--nproc-per-node", "2")
 QUICK = {"idle_timeout": 2.0, "hard_timeout": 3.0, "step_timeout": 4.0, "termination_grace_time": 0.2}
+
+
+def with_places(failure: dict) -> str:
+    """The cause of a hang, and where the ranks were."""
+    places = [line for place in failure["places"] for line in (place["text"], *place["callers"])]
+    return "\n".join([failure["cause"]["text"], *places])
+
+
 FOUND = "waited for: it has not joined barrier (number 2 of process group 0), and is at "
 CAUSES = [
     ("no visible work", "ranks 0, 1 are at ", "in sleeps"),
@@ -244,7 +252,7 @@ def test_hangs_are_found_within_90_seconds_and_explained(tmp_path: Path) -> None
         assert run.finish(DEADLINE + 100 * len(expected)) == 0, run.text() + run.logs()
         incidents = run.incidents()
     logs = "".join(path.read_text() for path in tmp_path.glob("state/seamark/*/job/logs/rank_*.log"))
-    causes = [one["failures"][0]["cause"]["text"] for one in incidents]
+    causes = [with_places(one["failures"][0]) for one in incidents]
     assert len(causes) == len(expected), causes
     for texts, cause in zip(expected, causes, strict=True):
         assert all(text in cause for text in texts), cause

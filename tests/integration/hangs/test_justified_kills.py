@@ -73,7 +73,6 @@ def unjustified(rank: int, before: dict[str, Any], after: dict[str, Any], incide
     hang = any(one["cause"]["kind"] == "hang" for one in failures)
     if hang != (kind in train_faults.HANGS):
         return f"{'an alarm' if hang else 'no alarm'}: {told}"
-    texts = "\n".join(one["cause"]["text"] for one in failures)
-    if hang and victim and "is waited for" not in texts and "are waited for" not in texts:
-        return f"the record does not say who was waited for: {texts}"
+    if hang and victim and not any(one["awaited"] for one in failures):
+        return f"the record does not say who was waited for: {told}"
     return ""

@@ -62,8 +62,9 @@ def test_hangs_are_found_and_explained_without_the_wrapper(tmp_path: Path) -> No
         missed = "all_reduce" if NAMES_GLOO_COLLECTIVES else "the collective number"
         for failure in (hang, section, again):
             assert failure["rank"] == 1
-            assert f"rank 1 is waited for: it has not joined {missed}" in failure["cause"]["text"]
-            assert "in load_batch" in failure["cause"]["text"]
+            assert f"rank 1 is waited for: it has not joined {missed}" in failure["places"][0]["text"]
+            assert failure["awaited"] == [1]
+            assert "in load_batch" in failure["places"][0]["text"]
         assert "no rank makes progress" in hang["cause"]["text"]
         assert "has been in section 'load'" in section["cause"]["text"]
         assert stop["rank"] == 1

@@ -1,4 +1,4 @@
-"""The database of release 0.1.0 with an unfinished job: the job goes on where it was, and each shard counts once."""
+"""The unfinished jobs in the databases of earlier releases run to their end."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.suite import Suite
 pytestmark = pytest.mark.suite
 
 MADE_IN = "/srv/demo"
-"""Where release 0.1.0 ran when it wrote the database."""
+"""Where the releases ran when they wrote their databases."""
 FILES, SHARDS, DONE = 40, 10, 4
 
 
@@ -64,6 +64,29 @@ def test_an_unfinished_job_of_the_first_release_ends_with_all_shards_once(tmp_pa
     found = [name for result in results for name in result]
     assert sorted(found) == sorted(f"f{number}.py" for number in range(FILES)), "each file once"
     assert sorted(json.loads((home / "out-half" / "all.json").read_text())) == sorted(found)
+
+
+def test_the_queued_and_the_kept_jobs_of_0_7_0_run(tmp_path: Path) -> None:
+    home = tmp_path / "demo"
+    home.mkdir()
+    shutil.copy(RELEASED / "0.7.0/jobs.py", home)
+    (home / "go").touch()
+    made = Suite(tmp_path / "s", agents=1)
+    made.state.mkdir(parents=True, mode=0o700)
+    shutil.copy(RELEASED / "0.7.0/coordinator.db", made.state)
+    move(made.state / "coordinator.db", home)
+    try:
+        made.up()
+        jobs = wait_for("the jobs to end", lambda: ended(made), 90.0)
+        assert [jobs[name] for name in ("kept", "queued", "queued-command")] == ["SUCCEEDED"] * 3, made.logs()
+        statuses = {job["job"]: job for job in made.status()["coordinator"]["jobs"]}
+        why = made.command("why", "wrapped")
+    finally:
+        made.end()
+    done = {path.name for path in home.glob("*.done*")}
+    assert done == {"waits.done.0", "waits.done.1", "trains.done.0", "trains.done.1", "command.done"}
+    assert (statuses["queued"]["step"], statuses["queued"]["incidents"]) == (8, 0)
+    assert "and is at jobs.py:43 in work\n     called from jobs.py:47 in <module>\n" in why
 
 
 def ended(made: Suite) -> dict[str, str] | None:

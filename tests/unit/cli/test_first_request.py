@@ -9,10 +9,20 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from seamark._protocol.messages import CoordinatorStatus, JobStatus, Message, Slowness
+from seamark._protocol.messages import (
+    IS_RUNNING,
+    IS_STALLED,
+    OTHER_END,
+    REFUSED,
+    RESUME,
+    CoordinatorStatus,
+    JobStatus,
+    Message,
+    Note,
+    Slowness,
+)
 from seamarkd.cli.run import follower
 from seamarkd.cli.run.follower import SIGNALS, Follower
-from seamarkd.common.last_lines import GOES_ON
 from seamarkd.remote.client import SEVERAL_NODES
 from seamarkd.remote.errors import UnreachableError
 from support.job_specs import job_spec
@@ -69,7 +79,7 @@ class Lost(Silent):
         return self._later.pop(0)
 
 
-RUNNING = JobStatus(1, "job", "RUNNING", 0, 0, 2, 2, 0, 0, 7, {}, "runs", "", "", [], 0, 1.0)
+RUNNING = JobStatus(1, "job", "RUNNING", 0, 0, 2, 2, 0, 0, 7, {}, "runs", "", "", [], 0, 1.0, activity=IS_RUNNING)
 
 
 def test_a_command_says_that_the_coordinator_is_silent(
@@ -85,7 +95,7 @@ def test_a_command_says_that_the_coordinator_is_silent(
 def test_each_second_of_a_wait_is_not_another_line(capsys: pytest.CaptureFixture[str]) -> None:
     waits = [(10, "rank 2"), (11, "rank 2"), (12, "rank 2"), (13, "rank 3")]
     said = [f"makes no progress: its ranks have waited for {seconds} s: waits for {who}" for seconds, who in waits]
-    assert Follower(Lost(*(replace(RUNNING, sentence=one) for one in said)), "job").attach() == 0
+    assert Follower(Lost(*(replace(RUNNING, sentence=one, activity=IS_STALLED) for one in said)), "job").attach() == 0
     printed = capsys.readouterr().err
     assert [one for one in said if one in printed] == [said[0], said[3]]
 
@@ -104,7 +114,10 @@ def test_a_restart_is_said_once_with_its_new_pids_also_if_no_status_has_shown_it
 
 def test_a_success_ends_with_one_line_that_also_names_the_final_checkpoint(capsys) -> None:
     saved = "the newest saved state is step 7 in /data"
-    assert Follower(Lost(replace(RUNNING, state="SUCCEEDED", result="done", saved=saved)), "job").attach() == 0
+    assert (
+        Follower(Lost(replace(RUNNING, state="SUCCEEDED", result="done", last_lines=[Note(saved)])), "job").attach()
+        == 0
+    )
     assert capsys.readouterr().err.splitlines()[-1] == f"job job succeeded: done (1.0 s, no restart); {saved}"
 
 
@@ -114,8 +127,9 @@ def test_a_slow_rank_is_said_once(capsys) -> None:
     assert capsys.readouterr().err.count("warning: slower since") == 1
 
 
-@pytest.mark.parametrize(("result", "is_advised"), [("the saved state can't be resharded", False), ("no disk", True)])
-def test_the_same_command_is_not_advised_after_a_refused_reshard(capsys, result: str, is_advised: bool) -> None:
-    ended = replace(RUNNING, state="ABORTED", result=result, saved=f"the newest saved state is step 7\n{GOES_ON}")
+@pytest.mark.parametrize(("code", "is_advised"), [(REFUSED, False), (OTHER_END, True)])
+def test_the_same_command_is_not_advised_after_a_refused_reshard(capsys, code: str, is_advised: bool) -> None:
+    lines = [Note("the newest saved state is step 7"), Note("", RESUME)]
+    ended = replace(RUNNING, state="ABORTED", result="no", end_code=code, last_lines=lines)
     assert Follower(Lost(ended), "job").attach() == 3
     assert ("to resume, run" in capsys.readouterr().err) == is_advised

@@ -9,8 +9,6 @@ from seamark._base.shortening import RUN_WITH
 from seamark._protocol import messages
 from seamark._protocol.messages import AbortJob, JobProgress, JobStatus, Note, StopJob, SubmitJob, WorkerExited
 from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
-from seamarkd.common.last_lines import TOO_FEW_HOSTS
-from seamarkd.common.older_releases import coded_status
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.views.status import job_problem
 from support.coordinator_bench import Bench, spec
@@ -19,7 +17,7 @@ from support.statuses import job
 COMMAND = Command(["seamark", "run", "--from-scratch", "--stop-if-different", "t.py", "--from-scratch"], 2)
 WORDS = [
     "the bucket is unreachable",
-    f"{TOO_FEW_HOSTS} within 1 s",
+    "too few hosts have joined within 1 s",
     f"the cache is stale{RUN_WITH}--from-scratch",
     "--stop-if-different has stopped the job",
     "Ctrl-C",
@@ -69,7 +67,7 @@ def test_an_abort_by_seamark_has_its_code_and_its_options() -> None:
     [
         (StopJob(1, "job", "by the user", code=messages.INTERRUPTED_BY_USER), 130),
         (StopJob(1, "job", "Ctrl-C", code=messages.OTHER_END), 143),
-        (StopJob(1, "job", "Ctrl-C"), 130),
+        (StopJob(1, "job", "Ctrl-C"), 143),
     ],
 )
 def test_the_other_hosts_of_a_job_learn_why_it_was_stopped(request_: StopJob, code: int) -> None:
@@ -77,19 +75,6 @@ def test_the_other_hosts_of_a_job_learn_why_it_was_stopped(request_: StopJob, co
     bench.run(wrapped=False)
     bench.send(request_, b"operator")
     assert code_and_advice(ended(bench), has_own_cluster=True) == (code, [])
-
-
-@pytest.mark.parametrize(
-    ("state", "result", "code"),
-    [
-        ("FAILED", f"{TOO_FEW_HOSTS} within 600 s", 2),
-        ("ABORTED", "rank 0 asked for the end of the job: the bucket is unreachable: refused", 2),
-        ("FAILED", "rank 0 exited with code 1: ValueError: the bucket is unreachable", 1),
-        ("CANCELLED", "stopped: Ctrl-C", 130),
-    ],
-)
-def test_the_result_of_an_older_coordinator_gives_its_exit_code(state: str, result: str, code: int) -> None:
-    assert code_and_advice(coded_status(replace(job(state=state), result=result)), has_own_cluster=True)[0] == code
 
 
 WITHOUT = "seamark run --stop-if-different t.py --from-scratch"

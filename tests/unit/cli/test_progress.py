@@ -4,14 +4,23 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._protocol.messages import (
+    ALL_RESTARTED,
     CONTINUED_WITHOUT,
     DIFFERS,
+    ENDED_THE_JOB,
     IDENTICAL,
+    IS_OTHERWISE_BUSY,
     IS_RUNNING,
+    IS_SAVING,
+    IS_STARTING,
+    IS_STOPPING,
+    IS_SUBMITTED,
+    REPAIRED,
     CheckSummary,
     Incident,
     ResumeCheck,
     ResumeVerdict,
+    SavingStep,
     Stamps,
 )
 from seamarkd.cli.run.progress import (
@@ -24,22 +33,31 @@ from seamarkd.cli.run.progress import (
     recovery_line,
     result_line,
 )
-from seamarkd.common.older_releases import coded_status
 from support.statuses import job
 
-OLDER = replace(job(sentence="runs"), incidents=0, step=0, running_for=0.0)
-"""The status of a coordinator that sends no codes."""
-RUNS = replace(OLDER, activity=IS_RUNNING)
+RUNS = replace(job(sentence="runs"), activity=IS_RUNNING, incidents=0, step=0, running_for=0.0)
 KILLED = "rank 1 killed by SIGKILL; all workers are restarted"
 
 
-def printed(*sentences, seconds=1.0):
-    events, incidents, lines = Events(), 0, []
-    for number, sentence in enumerate(sentences):
-        incidents += sentence == KILLED
-        lines.append(
-            events.take(coded_status(replace(OLDER, sentence=sentence, incidents=incidents)), number * seconds)
-        )
+def doing(activity):
+    return replace(RUNS, activity=activity, sentence="any words")
+
+
+def saying(sentence):
+    return replace(RUNS, activity=IS_OTHERWISE_BUSY, sentence=sentence)
+
+
+def saving(step):
+    return replace(doing(IS_SAVING), sentence=f"saves step {step}", saving=SavingStep(step, "/data"))
+
+
+def printed(*statuses, seconds=1.0):
+    events = Events()
+    incidents = 0
+    lines = []
+    for number, status in enumerate(statuses):
+        incidents += status.sentence == KILLED
+        lines.append(events.take(replace(status, incidents=incidents), number * seconds))
     return list(filter(None, lines))
 
 
@@ -49,25 +67,27 @@ def incident(number=1, **stamps):
 
 
 def test_a_healthy_job_prints_nothing():
-    assert printed("waits for nodes", "starts the workers", *["runs"] * 100, "stops the workers") == []
+    assert printed(doing(IS_SUBMITTED), doing(IS_STARTING), *[RUNS] * 100, doing(IS_STOPPING)) == []
 
 
 def test_each_failure_is_printed_once():
-    assert printed("runs", KILLED, KILLED, "starts the workers", "runs", KILLED, "runs") == [KILLED, KILLED]
+    killed = saying(KILLED)
+    assert printed(RUNS, killed, killed, doing(IS_STARTING), RUNS, killed, RUNS) == [KILLED, KILLED]
 
 
 def test_a_drain_is_not_printed_again_after_each_save():
-    drains, first, second = "node b drains: SIGTERM", "saves step 3 to /data", "saves step 5 to /data"
-    lines = printed("runs", drains, first, drains, second, drains, "runs", drains)
-    assert lines == [drains, "is saving step 3 to /data", "is saving step 5 to /data", "is running", drains]
+    text = "node b drains: SIGTERM"
+    drains = saying(text)
+    lines = printed(RUNS, drains, saving(3), drains, saving(5), drains, RUNS, drains)
+    assert lines == [text, "is saving step 3 to /data", "is saving step 5 to /data", "is running", text]
 
 
 def test_a_wait_and_its_end_are_printed():
-    assert printed("waits for its turn", "starts the workers", "runs", "runs") == ["waits for its turn", "is running"]
+    assert printed(saying("waits for its turn"), doing(IS_STARTING), RUNS, RUNS) == ["waits for its turn", "is running"]
 
 
 def test_a_slow_start_is_printed_once():
-    assert printed(*["starts the workers"] * 5, seconds=SLOW / 2) == ["is starting its workers"]
+    assert printed(*[doing(IS_STARTING)] * 5, seconds=SLOW / 2) == ["is starting its workers"]
 
 
 @pytest.mark.parametrize(
@@ -114,19 +134,19 @@ def test_a_recovery_is_reported_once_with_the_pace_from_before_the_failure():
     ("changes", "known", "summary"),
     [
         ({}, [], "no restart"),
-        ({"incidents": 1, "restarts": 1}, [], "1 restart in process"),
-        ({"incidents": 3, "restarts": 2, "generation": 1}, [], "3 restarts: 2 in process and 1 of all processes"),
-        ({"incidents": 2, "generation": 2}, [0, 0], "2 restarts, lost 4.0 s"),
-        ({"incidents": 2, "generation": 2}, [0], "2 restarts, lost at least 2.0 s"),
-        ({"incidents": 1, "generation": 1}, [20], "1 restart, lost at least 2.0 s"),
+        ({"outcomes": {REPAIRED: 1}}, [], "1 restart in process"),
+        ({"outcomes": {REPAIRED: 2, ALL_RESTARTED: 1}}, [], "3 restarts: 2 in process and 1 of all processes"),
+        ({"outcomes": {ALL_RESTARTED: 2}}, [0, 0], "2 restarts, lost 4.0 s"),
+        ({"outcomes": {ALL_RESTARTED: 2}}, [0], "2 restarts, lost at least 2.0 s"),
+        ({"outcomes": {ALL_RESTARTED: 1}}, [20], "1 restart, lost at least 2.0 s"),
         ({"checks": CheckSummary(counts={IDENTICAL: 1})}, [], "no restart; resumes: 1 identical"),
     ],
 )
 def test_the_result_sums_up_restarts_lost_time_and_verdicts(changes, known, summary):
     recoveries = Recoveries()
     recoveries.lines([incident(number, repeated_steps=steps) for number, steps in enumerate(known, 1)])
-    calm = replace(OLDER, state="SUCCEEDED", result="done", restarts=0, process_restarts=0, generation=0)
-    ended = coded_status(replace(calm, running_for=9.0, **changes))
+    calm = replace(RUNS, state="SUCCEEDED", result="done", restarts=0, process_restarts=0, generation=0)
+    ended = replace(calm, running_for=9.0, **changes)
     assert result_line(ended, recoveries).plain.endswith(f"succeeded: done (9.0 s, {summary})")
 
 
@@ -138,19 +158,12 @@ def test_a_job_does_not_claim_to_have_lost_more_time_than_it_has_run():
 
 
 @pytest.mark.parametrize(
-    ("state", "incidents", "generation", "summary"),
-    [
-        ("FAILED", 0, 0, "no restart"),
-        ("FAILED", 1, 0, "no restart"),
-        ("FAILED", 3, 2, "2 restarts"),
-        ("FAILED", 2, 2, "2 restarts"),
-        ("ABORTED", 2, 1, "1 restart"),
-        ("CANCELLED", 1, 1, "1 restart"),
-    ],
+    ("outcomes", "summary"),
+    [({ENDED_THE_JOB: 1}, "no restart"), ({ALL_RESTARTED: 2, ENDED_THE_JOB: 1}, "2 restarts")],
 )
-def test_the_failure_that_ends_a_job_is_no_restart(state, incidents, generation, summary):
-    ended = replace(OLDER, state=state, incidents=incidents, generation=generation, restarts=0, process_restarts=0)
-    assert result_line(coded_status(ended), Recoveries()).plain.endswith(f"(0.0 s, {summary})")
+def test_the_failure_that_ends_a_job_is_no_restart(outcomes, summary):
+    ended = replace(RUNS, state="FAILED", outcomes=outcomes, incidents=sum(outcomes.values()))
+    assert result_line(ended, Recoveries()).plain.endswith(f"(0.0 s, {summary})")
 
 
 def test_an_attached_command_skips_earlier_restarts_and_stops_asking():

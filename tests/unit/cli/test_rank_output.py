@@ -189,5 +189,5 @@ def test_the_same_exception_on_several_ranks_is_one_event() -> None:
 
 def test_the_traceback_of_a_bad_step_is_left_out() -> None:
     calls = b'[rank1]: Traceback (most recent call last):\n[rank1]:   File "t.py", line 3, in <module>\n'
-    error = b"[rank1]: seamark.snapshots.verdicts.BadStep: step 3 has put NaN or inf into w\n"
+    error = b"[rank1]: seamark._engine.bad_steps.verdicts.BadStep: step 3 has put NaN or inf into w\n"
     assert Tracebacks().split(b"before\n" + calls + error + b"after\n", 0, 0.0) == (b"before\nafter\n", b"")

@@ -7,7 +7,10 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
+    IS_RUNNING,
+    IS_STALLED,
     RANKS,
     Cause,
     CompleteShard,
@@ -37,7 +40,6 @@ from seamark._protocol.messages import (
 )
 from seamarkd.agent.rules.core import Agent
 from seamarkd.common.effects import Publish
-from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lighthouse_events import STORE_PATIENCE
@@ -236,7 +238,8 @@ def test_how_long_an_ended_job_ran_is_known_after_a_boot() -> None:
 
 def without_a_store(sequence: int) -> FailureEvent:
     text = "seamark.inprocess.exceptions.StoreUnreachableError: the job's TCPStore does not answer on 10.0.0.1:5"
-    failure = Failure("faulted", "job/0", "g0r0", 0, "n0", sequence, Cause("exception", text=text), 0.0, 0.0, 0.0, "")
+    cause = Cause("exception", text=text, code=cause_codes.NO_STORE)
+    failure = Failure("faulted", "job/0", "g0r0", 0, "n0", sequence, cause, 0.0, 0.0, 0.0, "")
     return FailureEvent("job", RANKS, 1, sequence, failure)
 
 
@@ -262,9 +265,10 @@ def test_a_job_whose_ranks_only_wait_makes_no_progress() -> None:
     for _ in range(12):
         bench.now += 1.0
         bench.core.from_lighthouse(bench.now, EventBeat(1, {}, {"job": "waits for a rank"}))
-    assert status(bench.job, bench.now).sentence.startswith(f"{NO_PROGRESS}: its ranks have waited for 11 s")
+    assert status(bench.job, bench.now).activity == IS_STALLED
+    assert status(bench.job, bench.now).sentence.startswith("makes no progress: its ranks have waited for 11 s")
     bench.core.from_lighthouse(bench.now, EventBeat(1, {}, {}))
-    assert NO_PROGRESS not in status(bench.job, bench.now).sentence
+    assert status(bench.job, bench.now).activity == IS_RUNNING
 
 
 # --- the lighthouse ----------------------------------------------------------------------------------------

@@ -1,8 +1,7 @@
 """The last lines of a job that ends before its ranks have looked into the checkpoint directory."""
 
 from seamark._protocol.authority import refusal
-from seamark._protocol.messages import FollowJob, FoundStates, SaveReport, StopJob
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
+from seamark._protocol.messages import NO_KNOWN_STEP, RESUME, FollowJob, FoundStates, SaveReport, StopJob
 from seamarkd.coordinator.model.jobs.record import record, restored
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.coordinator.model.training.saves import Disk, Training, last_lines, take_found, take_report
@@ -17,15 +16,16 @@ def lines_after(found: FoundStates | None) -> list[str]:
     bench.submit()
     bench.send(FollowJob(1, "job", found), b"operator")
     bench.send(StopJob(2, "job", "cancelled"), b"operator")
-    return status(restored(bench.now, record(bench.job), []), bench.now).saved.splitlines()
+    ended = status(restored(bench.now, record(bench.job), []), bench.now)
+    return [line.code or line.text for line in ended.last_lines]
 
 
 def test_a_waiting_job_names_the_step_of_an_earlier_one() -> None:
-    assert lines_after(FOUND) == ["the newest saved state is step 8 in /d/loop-1", GOES_ON]
+    assert lines_after(FOUND) == ["the newest saved state is step 8 in /d/loop-1", RESUME]
 
 
 def test_only_a_directory_that_was_read_has_no_step() -> None:
-    assert lines_after(FoundStates([])) == [NOTHING_KNOWN]
+    assert lines_after(FoundStates([])) == [NO_KNOWN_STEP]
     assert lines_after(None) == ["it is not known whether /d has a checkpoint"]
 
 

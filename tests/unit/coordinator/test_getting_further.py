@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from seamark._failures.repeats import after, may_pass
+from seamark._failures.repeats import may_pass
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     RANKS,
     Cause,
@@ -28,7 +29,6 @@ from seamark._protocol.messages import (
 from seamark._worker.hangs.timeouts import MORE_TIME
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE
-from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.coordinator.model.failures.fault_causes import kind_of
 from seamarkd.coordinator.model.failures.restart_limits import LONG_RUN, OUTAGES, REPORT_TIMEOUT
 from seamarkd.coordinator.model.jobs.status import status
@@ -38,10 +38,10 @@ from support.proofs import seeds
 
 def raised(what: str = "TypeError: no", line: int = 7) -> Cause:
     calls = f'  File "/t.py", line {line}, in train\n  File "/env/site-packages/torch/nn/x.py", line 1, in forward'
-    return Cause(kind="exception", text=f"{what}\nTraceback (most recent call last):\n{calls}\n{what}\n{after(3)}")
+    return Cause(kind="exception", text=f"{what}\nTraceback (most recent call last):\n{calls}\n{what}", is_own=True)
 
 
-HANG = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s")
+HANG = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s", code=cause_codes.JOB_HANG)
 KILL = Cause(kind="signal", status=9, text="killed by SIGKILL")
 SEGFAULT = Cause(kind="signal", status=11, text="killed by SIGSEGV")
 OUTAGE = Cause(kind="exception", text="ConnectionRefusedError: no server")
@@ -210,7 +210,7 @@ def test_the_step_that_an_interrupted_rank_may_have_finished_is_no_progress() ->
     assert training.job.state == "FAILED"
 
 
-def test_a_verdict_does_not_wait_for_ever_for_an_agent_of_an_earlier_release() -> None:
+def test_a_verdict_does_not_wait_for_ever_for_an_agent_that_never_reports() -> None:
     training = Training()
     for _ in range(8):
         if training.job.state not in ENDED:
@@ -229,15 +229,6 @@ def test_a_job_that_is_given_up_goes_on_if_its_nodes_find_a_new_checkpoint(saved
     training.bench.send(JobProgress("job", {}, {}, checkpointed_ago=saved_ago))
     training.bench.all_stopped()
     assert training.job.state == state
-
-
-def test_a_fault_that_repeats_does_not_hide_the_news_of_an_upgrade() -> None:
-    training = Training()
-    for step in (1, 2, 3):
-        # The ranks have come together once more while the restart on the new Seamark begins.
-        training.job.software.new_keepers = step == 3
-        training.fail(raised(), saved_step=10 * step)
-    assert training.job.texts.notice == ""
 
 
 def test_a_fault_that_repeats_in_a_job_that_gets_further_is_named_in_a_notice() -> None:
@@ -260,7 +251,7 @@ def test_the_status_says_when_ranks_only_restart() -> None:
     training.bench.send(JobProgress("job", {"job/0": 1}, {}))
     assert sentence() == "runs"
     training.until_given_up(OUTAGE, most=3)
-    assert sentence().startswith(f"{NO_PROGRESS}: 3 restarts without a step")
+    assert sentence().startswith("makes no progress: 3 restarts without a step")
     assert status(training.job, training.bench.now).sentence == "runs", "the latest restart may have made a step"
 
 

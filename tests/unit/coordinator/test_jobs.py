@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from seamark._protocol import cause_codes
 from seamark._protocol.codec import decode, encode
 from seamark._protocol.messages import (
     RANKS,
@@ -484,7 +485,7 @@ def test_the_status_says_what_the_quorum_waits_for() -> None:
     assert bench.job.texts.sentence == "New quorum waits for job/1"
     assert bench.core.from_lighthouse(3.4, EventBeat(1, {"job": 0}, {})) == [NotifyFollowers("job")]
     assert bench.job.texts.sentence == "runs", "they go on without another quorum"
-    bench.job.texts.sentence = "failure: rank 1 lost"
+    bench.job.texts.say("failure: rank 1 lost")
     assert bench.core.from_lighthouse(3.6, beat) == [], "it is another time"
 
 
@@ -557,7 +558,7 @@ def test_a_hang_is_a_fault_of_the_node_whose_rank_is_waited_for() -> None:
     bench.core.history.update(0.0)
     bench.run()
     bench.job.processes["job/1"].node = "n1"
-    hang = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s")
+    hang = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s", code=cause_codes.JOB_HANG)
     failure = Failure("faulted", "job/0", "g0r0", 0, "n0", 0, hang, 0.0, 0.0, 0.0, "wrapper")
     bench.core.from_lighthouse(0.0, QuorumEvent("job", RANKS, 1, 1, 1, 0, 0, 0, [], 0.0, -1, []))
     bench.core.from_lighthouse(0.0, FailureEvent("job", RANKS, 1, 2, failure))

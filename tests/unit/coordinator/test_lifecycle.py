@@ -53,5 +53,5 @@ def test_a_transition_that_is_not_in_the_table_is_an_error() -> None:
 
 def test_each_field_of_a_record_has_its_place_in_the_job() -> None:
     """A field without a place would be stored with its default value."""
-    computed = {"spent", "outcomes", "incident_outcomes", "has_codes", "copied_at", "unconfirmed", "clock"}
+    computed = {"spent", "outcomes", "copied_at", "unconfirmed", "clock"}
     assert set(JobRecord.__struct_fields__) == PLACES.keys() | computed

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from seamark._protocol import cause_codes
 from seamark._protocol.codec import decode, encode
 from seamark._protocol.messages import (
     ALL_RESTARTED,
@@ -41,7 +42,8 @@ SRUN = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "0", "SLURM_N
 SRUN |= {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_NODELIST": "gpu-[1-2]"}
 LEAVES = StopJob(2, "job", "SIGTERM", master_leaves=True)
 CANCEL = StopJob(3, "job", "enough")
-HANG = Failure("faulted", "old/0", "i", 0, "n0", 0, Cause(kind="hang", text=NO_RANK_WORKS), -1.0, 9e6, 9e6, "agent")
+JOB_HANGS = Cause(kind="hang", text=NO_RANK_WORKS, code=cause_codes.JOB_HANG)
+HANG = Failure("faulted", "old/0", "i", 0, "n0", 0, JOB_HANGS, -1.0, 9e6, 9e6, "agent")
 
 
 def master(environ: dict[str, str] = POD, **changes: Any) -> Bench:

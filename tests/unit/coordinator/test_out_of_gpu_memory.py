@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from seamark._base.shortening import RUN_WITH
 from seamark._protocol.messages import ErrorReport, Note
 from seamarkd.cli.run.next_command import with_half_batch
-from seamarkd.common.last_lines import LESS_MEMORY, for_older_commands
-from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors, with_smaller_batch
+from seamarkd.coordinator.model.failures.restore_errors import LESS_MEMORY, RestoreErrors, with_smaller_batch
 from seamarkd.coordinator.model.training.saves import GOES_ON
 
 REPORT = ErrorReport("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB", 40, as_parent="/my runs/a")
@@ -20,7 +19,7 @@ SAVED = [Note("the newest saved state is step 40"), GOES_ON]
 
 def added(report: ErrorReport, lines: list[Note] = SAVED, generation: int = 3) -> str:
     errors = RestoreErrors().after(report, 3, "").after(ErrorReport("KeyError: 1", 40), 3, "")
-    return for_older_commands(with_smaller_batch(lines, errors, generation)[len(lines) :])
+    return "\n".join(line.text for line in with_smaller_batch(lines, errors, generation)[len(lines) :])
 
 
 @pytest.mark.parametrize("exception", [REPORT.exception, "torch.AcceleratorError: CUDA error: out of memory"])

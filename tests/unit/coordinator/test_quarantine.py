@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from seamark._engine.bad_steps.verdicts import BadStep
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     RANKS,
     Cause,
@@ -413,7 +414,7 @@ def test_a_bad_step_is_a_fault_only_of_the_host_that_the_ranks_blame(wrapped: bo
     job = cluster.submit("j", 2, wrapped=wrapped)
     error = f"{BadStep.__module__}.{BadStep.__name__}: step 3 has put NaN or inf into w"
     if wrapped:
-        cluster.fault(job, 0, Cause("exception", text=error))
+        cluster.fault(job, 0, Cause("exception", text=error, code=cause_codes.BAD_STEP))
     else:
         cluster.die(job, 0, 1, ["Traceback (most recent call last):", error])
     assert faults_by_node(cluster) == [0, 0]

@@ -1,6 +1,5 @@
 """The verdicts on resumes and the recorded losses: from the ranks' reports to the status and the metrics."""
 
-import json
 from itertools import pairwise
 
 import msgspec
@@ -12,6 +11,8 @@ from seamark._protocol.messages import (
     IDENTICAL,
     NOT_CHECKED,
     FaultCost,
+    Incidents,
+    IncidentsRequest,
     JobTime,
     LossReport,
     RankReport,
@@ -86,10 +87,14 @@ def test_a_difference_outlasts_later_verdicts_and_a_restart_of_the_coordinator()
     assert list(warnings(shown).values()) == [OTHER.text]
 
 
-def test_the_record_of_an_earlier_release_has_no_verdicts():
-    stored = json.loads(to_json(record(Checked().job)))
-    del stored["checks"], stored["losses"]
-    assert status(restored(0.0, from_json(json.dumps(stored).encode(), JobRecord), []), 0.0).checks.counts == {}
+def test_a_difference_is_a_verdict_and_no_note():
+    job = Checked()
+    job.tell(OTHER)
+    for shown in (status(job.job, job.now), *job.core.status(job.now, 0).jobs):
+        assert (shown.notes, shown.notice, shown.checks.difference.verdict.text) == ([], "", OTHER.text)
+    job.send(IncidentsRequest(1, "job"))
+    (answer,) = job.told(Incidents)
+    assert answer.checks[0].verdict == OTHER
 
 
 def test_the_metrics_and_the_accounts_count_each_outcome():

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     IN_COLLECTIVE,
     Acknowledged,
@@ -68,7 +69,9 @@ class Hosts(Bench):
         """The node of this rank falls silent, and the lighthouse reports that."""
         self.silent.add(f"n{rank}")
         event = lost_node(f"n{rank}", rank, next(self._events))
-        cause = replace(event.failure.cause, text=event.failure.cause.text + evidence)
+        cause = event.failure.cause
+        if evidence:
+            cause = replace(cause, text=cause.text + evidence, code=cause_codes.OTHER)
         self.said = self.core.from_lighthouse(self.now, replace(event, failure=replace(event.failure, cause=cause)))
 
     def mend(self) -> None:

@@ -11,8 +11,10 @@ import pytest
 from seamark._base.job_settings import OUTAGE_TIMEOUT
 from seamark._objects.outages import unreachable
 from seamark._protocol.messages import (
+    BUCKET_UNREACHABLE,
     AbortJob,
     JobProgress,
+    Note,
     OutageReport,
     RankReport,
     Reached,
@@ -22,9 +24,9 @@ from seamark._protocol.messages import (
     WorkerExited,
     WorkerRegistered,
 )
-from seamarkd.common.last_lines import GOES_ON
 from seamarkd.coordinator.model.failures.outages import Outage, pause_before_try
 from seamarkd.coordinator.model.jobs.status import status
+from seamarkd.coordinator.model.training.saves import GOES_ON
 from support.coordinator_bench import Bench
 
 BUSY = "urllib.error.HTTPError: HTTP Error 502: Bad Gateway"
@@ -171,7 +173,8 @@ def test_a_job_waits_for_its_own_bucket_except_at_its_first_start(step: int, sta
     if step:
         training.train(step)
     for member, process in training.job.processes.items():
-        training.bench.send(AbortJob("job", member, process.incarnation, unreachable("the connection is refused")))
+        reason = unreachable("the connection is refused")
+        training.bench.send(AbortJob("job", member, process.incarnation, reason, BUCKET_UNREACHABLE))
     training.exit(0, code=130)
     training.bench.all_stopped()
     assert (training.job.state, training.job.restart.budget.spent) == (state, [])
@@ -193,7 +196,7 @@ def test_a_resumed_run_waits_in_its_setup_and_is_cancelled_at_once() -> None:
     bench.send(StopJob(1, "job", "by the user"))
     bench.all_stopped()
     assert job.state == "CANCELLED"
-    assert status(job, bench.now).saved == f"the state of an earlier job stays in /run\n{GOES_ON}"
+    assert status(job, bench.now).last_lines == [Note("the state of an earlier job stays in /run"), GOES_ON]
 
 
 @pytest.mark.parametrize(

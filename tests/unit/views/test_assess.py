@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._protocol.messages import (
+    IS_STALLED,
     CoordinatorStatus,
     JobDetails,
     LighthouseStatus,
@@ -17,7 +18,6 @@ from seamark._protocol.messages import (
     NodeStatus,
 )
 from seamarkd.cli.show.status import as_data
-from seamarkd.common.last_lines import NO_PROGRESS
 from seamarkd.views.status import Finding, assess, without_suite
 from support.events import replica_lost
 from support.statuses import coordinator, drawn, job, lighthouse, member, replicas
@@ -95,7 +95,12 @@ def test_versions_and_commits_are_shown_and_of_agents_those_that_differ() -> Non
         (coordinator(job(state="STARTING", alive=0)), lighthouse(), 0, ""),
         (coordinator(job(state="FAILED", alive=0)), lighthouse(), 0, ""),
         (coordinator(job(alive=1)), lighthouse(), 1, "job j runs with 1 of 2 ranks"),
-        (coordinator(job(sentence=f"{NO_PROGRESS}: why")), lighthouse(), 1, "job j makes no progress: why"),
+        (
+            coordinator(replace(job(sentence="makes no progress: why"), activity=IS_STALLED)),
+            lighthouse(),
+            1,
+            "job j makes no progress: why",
+        ),
         (coordinator(job(state="PENDING", sentence="no slots")), lighthouse(), 1, "job j is pending: no slots"),
         (
             coordinator(job(state="PENDING", sentence="waits for 1 node")),

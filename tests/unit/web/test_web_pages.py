@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 
 from seamark._protocol.messages import (
+    ALL_RESTARTED,
     DIFFERS,
     ELSEWHERE,
     ENDED_THE_JOB,
@@ -143,7 +144,7 @@ def test_a_problem_links_to_its_job_also_if_the_name_has_a_blank() -> None:
 
 
 def test_a_job_that_has_become_slower_says_so_and_is_no_problem() -> None:
-    status = replace(coordinator(job()), details={"train": JobDetails(slowness=Slowness(2.0, NOW, 1.0))})
+    status = coordinator(job(slowness=Slowness(2.0, NOW, 1.0)))
     view = overview(status, lighthouse(), [])
     assert "a step takes 2.00 s, not 1.00 s" in view.jobs[0].sentence
     assert not view.problems
@@ -232,7 +233,7 @@ def test_a_job_shows_the_cause_the_phases_and_the_worst_rank_first() -> None:
 
 
 def test_the_replacement_of_one_process_is_no_restart_of_all() -> None:
-    for status, said in ((job(process_restarts=1), 0), (job(process_restarts=3, generation=2), 2)):
+    for status, said in ((job(outcomes={REPLACED: 1}), 0), (job(outcomes={REPLACED: 1, ALL_RESTARTED: 2}), 2)):
         html = whole_page("job.html", {"view": job_view(status, [], [], lambda _: None), "job": "train"})
         assert f"Restarts of all processes {said} " in text_of(html)
 
@@ -273,7 +274,7 @@ def test_a_job_shows_its_losses_and_a_difference_with_its_suspects() -> None:
     before, again = (StepLoss(11, 0.9), StepLoss(12, 0.8)), (StepLoss(11, 0.9), StepLoss(12, 0.5))
     verdict = ResumeVerdict(10, DIFFERS, "it differs", differs_at=12, suspects=(EVIL,), before=before, again=again)
     check = ResumeCheck(1, 1, NOW, verdict)
-    status = replace(job(), notes=[verdict.text], checks=CheckSummary({DIFFERS: 1}, [check], check))
+    status = replace(job(), checks=CheckSummary({DIFFERS: 1}, [check], check))
     pace = Pace(0, "train", "", [], [], {}, losses=[*before, *again], checks=[check])
     view = job_view(status, [], [], lambda _: None, pace=pace)
     Balanced(html := whole_page("job.html", {"view": view, "job": "train"}))

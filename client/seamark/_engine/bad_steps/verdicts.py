@@ -32,9 +32,6 @@ Each rank is mapped to the lowest rank whose values have always equalled its own
 class BadStep(RuntimeError):
     """Triggers a restart, so that a bad step is recomputed from the last good state."""
 
-    # The daemons of all releases know this exception by the name that a traceback gives it.
-    __module__ = "seamark.snapshots.verdicts"
-
 
 class Outcome(Enum):
     """The classification of a checked step. The module docstring shows when each value applies."""

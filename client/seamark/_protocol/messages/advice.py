@@ -1,8 +1,4 @@
-"""The codes with which notes and the end of a job say what happened, so that no program has to read their texts.
-
-A code is a string and not an enum, because a receiver has to accept the codes of a later release. It treats them like
-the empty code.
-"""
+"""The codes with which notes and the end of a job say what happened, so that no program has to read their texts."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ REFUSED = "refused"
 STOPPED_AS_DIFFERENT = "differs"
 """``--stop-if-different`` has ended the job."""
 OTHER_END = "other"
-"""The job has ended for a reason that no other code names. Only earlier releases leave the code empty."""
+"""The job has ended for a reason that no other code names."""
 
 NOT_PROTECTED = "not protected"
 """The code of a note which says that a training runs without snapshots."""
@@ -29,10 +25,12 @@ NOT_THE_HOST = "not the host"
 """The code of a note which says that a fault has followed its rank to another host."""
 STOPPED_RUN = "stopped run"
 """The code of a note which names an unfinished run of the same script with other arguments."""
+SAVES_WORK_AGAIN = "saves work again"
+"""The code of a note which says that an outage of the checkpoint directory is over."""
 OF_ONE_RANK = "of one rank"
 """The code of a note with its sender's rank in a name, until the same note of another rank is joined with it."""
 OTHER_NOTE = "other"
-"""The code of any other note. Only earlier releases leave the code empty."""
+"""The code of any other note."""
 
 
 class NoteSender(Part, frozen=True):

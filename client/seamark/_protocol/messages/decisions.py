@@ -1,7 +1,4 @@
-"""The codes with which a coordinator tells what it has decided about a job. Views only put them into words.
-
-As in ``advice.py``, a receiver accepts the codes of a later release.
-"""
+"""The codes with which a coordinator tells what it has decided about a job. Views only put them into words."""
 
 from __future__ import annotations
 
@@ -34,6 +31,10 @@ IS_IMPORTING = "importing"
 """Like ``IS_PREPARING``, with fork servers that import torch."""
 IS_STARTING = "starting"
 IS_RUNNING = "running"
+IS_UNHEARD = "unheard"
+"""The coordinator has restarted, and waits for the nodes to tell it about the job."""
+AWAITS_QUORUM = "awaits quorum"
+"""The ranks wait for each other, and ``JobStatus.sentence`` has the lighthouse's reason."""
 IS_STALLED = "stalled"
 """The ranks have only waited or restarted for a while."""
 HAS_COMPLETED = "completed"

@@ -22,6 +22,13 @@ from seamark._protocol.messages.ranks import Cause, Member
 from seamark._protocol.messages.replicas import Replica
 
 
+class RankPlace(Part, frozen=True):
+    """Says where some ranks were when their job hung. ``callers`` are the calls that led an awaited rank there."""
+
+    text: Text
+    callers: tuple[Text, ...] = ()
+
+
 class Failure(Part, frozen=True):
     """A loss or fault, as the lighthouse has published it, or noted it as a consequence of an earlier one."""
 
@@ -36,6 +43,10 @@ class Failure(Part, frozen=True):
     detected_at: Moment
     published_at: Moment
     detector: Short
+    awaited: tuple[Count, ...] = ()
+    """Of a hang: the ranks that the others wait for. The coordinator adds them, and ``places``."""
+    places: tuple[RankPlace, ...] = ()
+    """Of a hang: where the ranks were, beginning with the awaited ones."""
 
 
 class FailureEvent(Message, frozen=True):

@@ -103,8 +103,6 @@ class JobStatus(Message, frozen=True):
     """The warnings that the ranks have sent to the user, oldest first."""
     unsaved: Text = ""
     """Why a save has failed, until a later one succeeds."""
-    saved: Text = ""
-    """A message about the newest saved step, set once the job has ended."""
     tracked: bool = False
     """The script uses ``seamark.track``."""
     protection: Protection | None = None
@@ -119,13 +117,13 @@ class JobStatus(Message, frozen=True):
     wait: Wait | None = None
     """The stalled ranks or silent hosts that the running job waits for."""
     checks: CheckSummary | None = None
-    """The verdicts on the job's resumes; None if the job has no loop that is checked, or the coordinator is older."""
+    """The verdicts on the job's resumes; None if the job has no loop that is checked."""
     recovered: Count = 0
     """The number of the latest incident after which a rank has completed a step."""
     coded_notes: list[Note] = []
     """The entries of ``notes`` that have a code or suggest options."""
     activity: Short = ""
-    """What the job does, as a code of ``decisions.py``. Coordinators up to 0.6.0 send neither it nor what follows."""
+    """What the job does, as a code of ``decisions.py``."""
     saving: SavingStep | None = None
     outcomes: dict[Short, Count] = {}
     """The number of the job's incidents by their outcome, without the undecided ones."""
@@ -134,7 +132,7 @@ class JobStatus(Message, frozen=True):
     end_options: tuple[Given, ...] = ()
     """The words that ``result`` suggests adding to the command."""
     last_lines: list[Note] = []
-    """What an ended job has saved and lost, and how it goes on. ``saved`` has the same for older commands."""
+    """What an ended job has saved and lost, and how it goes on."""
     awaits_master: bool = False
     """The job stops only because its master leaves. The commands of the other hosts wait for a new master."""
     inherited: Count = 0
@@ -236,7 +234,7 @@ class Incident(Part, frozen=True):
     longest_pause: Duration = 0.0
     """Seconds from ``last_step_date`` to the new processes' first step. Used if no rank knows its ``Stamps.pause``."""
     outcome: Short = ""
-    """What the coordinator has decided, as a code of ``decisions.py``; empty in the releases up to 0.6.0."""
+    """What the coordinator has decided, as a code of ``decisions.py``."""
 
 
 class Incidents(Message, frozen=True):

@@ -63,7 +63,6 @@ from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.cli.terminal import can_redraw
 from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
-from seamarkd.common.older_releases import coded_status
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
@@ -223,7 +222,7 @@ class Follower:
         self._signal_fd, signals = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
-            status = coded_status(begin())
+            status = begin()
             self._print(f"job {self._job}{note}")
             if self._console.is_terminal and can_redraw() and not in_background():
                 self._live = _live_line(self._console)
@@ -277,7 +276,7 @@ class Follower:
                     f"the coordinator was asked to stop {self._job} and has not answered for {ANSWER_TIMEOUT:g} s"
                 )
             if isinstance(message, JobStatus) and message.job == self._job:
-                status = coded_status(message)
+                status = message
             if isinstance(message, JobSignalled):
                 self._print(self._signals.answered(message))
             if isinstance(message, Incidents):
@@ -401,7 +400,7 @@ class Follower:
     def _show_notes(self, status: JobStatus) -> None:
         if status.notice != self._notice:
             self._notice = status.notice
-            if status.notice and status.notice not in status.notes:
+            if status.notice:
                 self._print_note(status, status.notice)
         for text in self._notes.take(status, time.monotonic()):
             self._print_note(status, text)
@@ -464,7 +463,8 @@ class Follower:
             self._print(f"the cause and the cost of each {what}: {seamark_command('why', status.job)}")
         self._print(result if has_failed else "")
         self._print_suggestion(Note(status.result, status.end_code, status.end_options))
-        if status.unsaved not in self._notes.printed and status.unsaved not in status.saved:
+        said = [*self._notes.printed, *(line.text for line in status.last_lines)]
+        if not any(status.unsaved in text for text in said):
             self._print(status.unsaved)
         terminated = self._signals.terminated
         may_look = self._verbose or self._has_checkpoint_dir

@@ -23,7 +23,7 @@ from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
 from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
 from seamarkd.views.activity import ROUTINE, activity_of, restarts_in_words
-from seamarkd.views.checks import counts_line, notes_of, verdict_line
+from seamarkd.views.checks import counts_line, verdict_line
 from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
@@ -98,7 +98,7 @@ class Notes:
 
     def take(self, status: JobStatus, now: float) -> list[str]:
         """Returns the notes to print now."""
-        new = [text for text in notes_of(status) if text not in self.printed]
+        new = [text for text in status.notes if text not in self.printed]
         of_one_rank = {note.text for note in status.coded_notes if note.code == OF_ONE_RANK}
         waiting = [text for text in new if text in of_one_rank]
         if waiting and now < self.due_at and status.state not in ENDED:

@@ -20,12 +20,10 @@ from seamark._protocol.messages import (
     ShardDecision,
 )
 from seamarkd.cli.records import Source, source_of, stored_job
-from seamarkd.common.jobs import ENDED, FAILED_STATES
-from seamarkd.common.older_releases import coded_status, with_outcomes
+from seamarkd.common.jobs import ENDED
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.views.activity import activity_of
-from seamarkd.views.checks import notes_of
 from seamarkd.views.failures import dates_of
 
 
@@ -75,15 +73,14 @@ def history_of(target: Target, config: Path | None, copies: Path | None = None) 
 def _from_coordinator(source: Source, target: Target) -> History:
     job = target.job
     with DaemonClient(source.address, source.key) as coordinator:
-        status = coded_status(coordinator.ask(lambda n: FollowJob(n, job), JobStatus, STATUS_TIMEOUT))
+        status = coordinator.ask(lambda n: FollowJob(n, job), JobStatus, STATUS_TIMEOUT)
         incidents = coordinator.ask(lambda n: IncidentsRequest(n, job), Incidents, STATUS_TIMEOUT)
         shards = coordinator.ask(
             lambda n: DecisionsRequest(n, job, target.dataset, target.shard), Decisions, STATUS_TIMEOUT
         )
     summary = status.state.lower() + ("" if status.activity == IS_RUNNING else f": {activity_of(status)}")
-    found = with_outcomes(incidents.incidents, has_failed=status.state in FAILED_STATES)
     dates = dates_of(incidents)
-    return History(summary, found, shards.decisions, shards.now, dates, notes_of(status), incidents.checks)
+    return History(summary, incidents.incidents, shards.decisions, shards.now, dates, status.notes, incidents.checks)
 
 
 def _from_database(source: Source, target: Target) -> History:
@@ -98,6 +95,6 @@ def _from_database(source: Source, target: Target) -> History:
         if source.is_copy and record.state not in ENDED:
             # The job may still run on another host.
             summary += f" when its records were copied, {now - record.copied_at:.0f} s ago"
-        incidents = with_outcomes(database.incidents(target.job), has_failed=record.state in FAILED_STATES)
+        incidents = database.incidents(target.job)
         dates, checks = record.incident_dates, record.checks.kept
         return History(summary, incidents, decisions, now, dates, record.notes, checks)

@@ -148,12 +148,19 @@ def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus |
         "warnings": report.warnings,
         "notes": report.notes,
         "remarks": report.remarks,
-        "coordinator": None if isinstance(coordinator, str) else with_all_fields(coordinator),
+        "coordinator": None if isinstance(coordinator, str) else _coordinator_as_data(coordinator),
         "lighthouse": None if isinstance(lighthouse, str) else with_all_fields(lighthouse),
         "standalone": {
             job: as_data(part.coordinator, part.lighthouse, part.report) for job, part in report.standalone.items()
         },
     }
+
+
+def _coordinator_as_data(coordinator: CoordinatorStatus) -> dict[str, Any]:
+    data: dict[str, Any] = with_all_fields(coordinator)
+    for job in data["jobs"]:
+        job["saved"] = "\n".join(line["text"] for line in job["last_lines"])
+    return data
 
 
 def without_clocks(value: Any) -> Any:

@@ -13,7 +13,6 @@ from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.show.history import History, Target
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import first_line
-from seamarkd.common.older_releases import with_outcomes
 from seamarkd.common.timeline import Segment, beginning, cost, on_one_clock, outcome, segments, total
 from seamarkd.views.checks import suspect_lines, verdict_line
 from seamarkd.views.failures import (
@@ -75,9 +74,7 @@ def show_past_jobs(console: Console, jobs: list[PastJob], *, are_all: bool) -> N
     """Prints how each job has ended, and its incidents. ``are_all`` is False if a later job follows."""
     for at, job in enumerate(jobs):
         is_last = are_all and all(later.run != job.run for later in jobs[at + 1 :])
-        history = History(
-            job.summary(is_last=is_last), with_outcomes(job.incidents), [], 0.0, job.dates, checks=job.checks
-        )
+        history = History(job.summary(is_last=is_last), job.incidents, [], 0.0, job.dates, checks=job.checks)
         show_incidents(console, job.name, history, every_rank=False, is_one_of_several=True)
         console.print()
 
@@ -147,9 +144,10 @@ def _show_incident(console: Console, incident: Incident, history: History, *, ev
 
 def _explain_hang(console: Console, failure: Failure) -> None:
     """Prints which ranks a hanging job waits for, and where each rank is."""
-    if failure.cause.kind in ("hang", "stuck"):
-        for line in failure.cause.text.splitlines()[1:]:
-            console.print(styled(f"   {line}"))
+    for place in failure.places:
+        console.print(styled(f"   {place.text}"))
+        for caller in place.callers:
+            console.print(styled(f"     called from {caller}"))
 
 
 def _phases(rows: list[Segment], seconds: float) -> Table:

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import listed
-from seamark._protocol.messages import Incident, Roster
+from seamark._protocol.messages import OTHER_END, Incident, Roster
 from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.shards.records import SavedShards
 
@@ -208,6 +208,7 @@ def ended_unseen(record: JobRecord, why: str, now: float, leftovers: Set[str]) -
         state="FAILED",
         outcome="FAILED",
         result=result,
+        end_code=OTHER_END,
         has_ended_unseen=True,
         ended_at=now,
         slots=[],

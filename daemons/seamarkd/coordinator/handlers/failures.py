@@ -10,9 +10,17 @@ import math
 
 from seamark._protocol.messages import RANKS_FINISHED, WorkerExited
 from seamarkd.common.counts import counted
-from seamarkd.common.detectors import bad_step_in
+from seamarkd.common.detectors import bad_step_in, is_bad_step
 from seamarkd.common.hardware_signs import sign_in_exit
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, TERMINATED, UNKNOWN_STATUS, exception_in, failure
+from seamarkd.common.worker_exits import (
+    ABORT_EXIT_CODE,
+    NOT_STARTED,
+    TERMINATED,
+    UNKNOWN_STATUS,
+    exception_in,
+    exit_cause,
+    failure,
+)
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
@@ -66,7 +74,7 @@ class Failures:
             process = job.processes.get(report.member)
             if process is None or process.incarnation != report.replacement:
                 # Otherwise this report is late, and the replacement runs already.
-                job.texts.sentence = f"rank {rank} {how}; a replacement joins"
+                job.texts.say(f"rank {rank} {how}; a replacement joins")
             # Independent ranks each hit a script error on their own. With the wrapper, the other ranks continue.
             if job.spec.independent and (hopeless := _can_not_start(now, job, report)):
                 return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
@@ -84,7 +92,9 @@ class Failures:
         may_be_the_host = len(self._cluster.nodes) > 1 and sign_in_exit(report)
         if not may_be_the_host and (hopeless := _can_not_start(now, job, report)):
             return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
-        why = f"a bad step: {bad_step}" if (bad_step := bad_step_in(how)) else f"rank {rank} {how}"
+        why = f"rank {rank} {how}"
+        if is_bad_step(exit_cause(report.status, report.log_tail)):
+            why = f"a bad step: {bad_step_in(how)}"
         return self._apply_policy(now, job, "worker-failed", why, asked=report.status in TERMINATED)
 
     def _restart_after_drill(self, now: float, job: Job, drill: Drill) -> list[Effect]:
@@ -280,9 +290,8 @@ class Failures:
                     return self.charged_restart(now, job, why, notice=unwrapped(job), after_fault=fault)
                 return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=fault)
             case _:
-                job.texts.sentence = (
-                    f"{why}; {groups} {'continues' if is_one else 'continue'}" if why else job.texts.sentence
-                )
+                if why:
+                    job.texts.say(f"{why}; {groups} {'continues' if is_one else 'continue'}")
                 return [persist(job)]
 
 

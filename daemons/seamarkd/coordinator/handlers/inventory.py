@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from seamark._base.shell import seamark_command
 from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
+    OTHER_END,
     Acknowledged,
     DecisionsRequest,
     FollowJob,
@@ -35,7 +36,6 @@ from seamark._protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.older_releases import coded_stop
 from seamarkd.coordinator.handlers.adoption import (
     SETTLE_TIME,
     OpenJob,
@@ -208,7 +208,7 @@ class Inventory:
         """Cancels an undecided or unmanaged job, which may still be running on its nodes."""
         taken = self._take(now, request.job, job, replace(adopted(job, now), state="RUNNING"))
         taken.places.former_nodes |= job.rosters.keys()
-        code = request.code or coded_stop(request.reason)
+        code = request.code or OTHER_END
         ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}", code=code)
         return [*ended, Send(route, status(taken, now, request.request))]
 

@@ -22,6 +22,14 @@ from seamark._failures.backoff import SHORT_LIFE, pause
 from seamark._protocol.messages import (
     BUCKET_UNREACHABLE,
     HOSTS_MISSING,
+    IS_IMPORTING,
+    IS_OTHERWISE_BUSY,
+    IS_PREPARING,
+    IS_QUEUED,
+    IS_RUNNING,
+    IS_STARTING,
+    IS_STOPPING,
+    IS_UNHEARD,
     OTHER_END,
     RANKS_FINISHED,
     Failure,
@@ -35,13 +43,12 @@ from seamark._protocol.messages import (
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.last_lines import IMPORTS, PREPARES, RUNS, STARTS, STOPS
 from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.spares import give_up
-from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, Cluster
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.failures import outages
 from seamarkd.coordinator.model.failures.drill import ENDED_FIRST, is_awaited
@@ -160,16 +167,15 @@ class Lifecycle:
             in_turn, earlier = free_in_turn(cluster, now, job, free)
             slots = place(job.spec, in_turn, cluster.links)
             if slots is None:
-                job.texts.sentence = f"waits in the queue behind {listed(earlier)}"
-                job.texts.is_queued = True
+                job.texts.say(f"waits in the queue behind {listed(earlier)}", IS_QUEUED)
                 return []
         before = set(slots_by_node(job))
         if slots is None:
             job.places.former_nodes |= before
             job.slots = []
-            job.texts.is_queued = not missing and waits_for_other_jobs(cluster, job, free)
+            is_queued = not missing and waits_for_other_jobs(cluster, job, free)
             agent_away = bool(job.origin.user) and not cluster.serves(now, job.origin.user)
-            job.texts.sentence = waits_for(
+            sentence = waits_for(
                 job.spec,
                 free,
                 cluster.links,
@@ -179,7 +185,8 @@ class Lifecycle:
                 missing=missing,
             )
             if job.places.only_on:
-                job.texts.sentence += f"; {_only_on(job)}"
+                sentence += f"; {_only_on(job)}"
+            job.texts.say(sentence, IS_QUEUED if is_queued else IS_OTHERWISE_BUSY)
             if job.state == "PENDING":
                 return []
             job.places.queued_since = now
@@ -199,7 +206,7 @@ class Lifecycle:
         if job.tcp_store.address.port and job.tcp_store.node in nodes:
             return [*effects, *self._start_generation(now, job)]
         job.tcp_store.address, job.tcp_store.node = StoreAddress(), ""
-        job.texts.sentence = IMPORTS if "torch" in job.spec.preload else PREPARES
+        job.texts.begin(IS_IMPORTING if "torch" in job.spec.preload else IS_PREPARING)
         job.ranks.request = cluster.next_request()
         prepare = [effect for node in nodes for effect in self.prepare(job, node)]
         return [*effects, persist(job), *prepare, *cluster.notify_followers(job)]
@@ -253,7 +260,7 @@ class Lifecycle:
         job.restart.progress.began(now, run_of(job, 0))
         job.places.started_placement = 0
         job.quorum.waiting_since = -1.0
-        job.texts.sentence = STARTS
+        job.texts.begin(IS_STARTING)
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
     def run_if_all_started(self, job: Job) -> list[Effect]:
@@ -273,7 +280,8 @@ class Lifecycle:
             return []
         job.places.started_placement = job.places.placement
         change_state(job, "all-started", f"all {len(job.slots)} workers run" if job.slots[1:] else "its worker runs")
-        job.texts.sentence = RUNS if len(job.slots) >= job.places.most_ranks else job.texts.sentence
+        if len(job.slots) >= job.places.most_ranks:
+            job.texts.begin(IS_RUNNING)
         return [persist(job)]
 
     def use_free_slots(self, now: float) -> list[Effect]:
@@ -328,7 +336,7 @@ class Lifecycle:
         where = f"{ranks} {listed(slot.rank for slot in found)} {start} on {listed({s.node: 0 for s in found})}"
         if not found:
             where = _only_on(job) if job.places.only_on else "no other node has room for its ranks"
-        job.texts.sentence = f"{why}; {where}" if why else where
+        job.texts.say(f"{why}; {where}" if why else where)
         return [persist(job), *cluster.announce(now, job), *cluster.notify_followers(job)]
 
     # --- stop ------------------------------------------------------------------------------------------------
@@ -343,7 +351,11 @@ class Lifecycle:
             began = job.restart.generation_started_at
             worked = job.steps.last_at > began or now - began >= SHORT_LIFE
             job.restart.failed_starts = 0 if worked else job.restart.failed_starts + 1
-        job.texts.sentence, job.restart.reason = STOPS if is_quiet else sentence, sentence
+        job.restart.reason = sentence
+        if is_quiet:
+            job.texts.begin(IS_STOPPING)
+        else:
+            job.texts.say(sentence)
         change_state(job, "restart", sentence)
         if job.tcp_store.next_node:
             # It is not known where the store is, or whether there is one. The next start asks for one.
@@ -362,7 +374,7 @@ class Lifecycle:
         is_bucket = outcome == "FAILED" and code == OTHER_END and job.outages.bucket_failed_in == job.generation >= 0
         job.ending.code = BUCKET_UNREACHABLE if is_bucket else code
         job.ending.options = options
-        job.texts.sentence = STOPS
+        job.texts.begin(IS_STOPPING)
         change_state(job, "end", result)
         return self._stop_workers(now, job, final=True)
 
@@ -375,9 +387,7 @@ class Lifecycle:
         for job in self._cluster.jobs.values():
             if job.state in ("STARTING", "RUNNING", "RESTARTING"):
                 job.ending.outcome = "PENDING"
-                job.texts.sentence = (
-                    f"{SUSPENDED}: its workers save a checkpoint, and the next coordinator starts them again"
-                )
+                job.texts.say(f"{SUSPENDED}: its workers save a checkpoint, and the next coordinator starts them again")
                 job.restart.reason = SUSPENDED
                 job.restart.interruption = job.restart.interruption or of_whole_job(now, job, SUSPENDED)
                 change_state(job, "suspend", SUSPENDED)
@@ -492,14 +502,14 @@ class Lifecycle:
             if not job.restart.budget.spend(now):
                 return self.end(now, job, "FAILED", result)
             job.process_restarts += 1
-        if job.texts.sentence == STOPS:
-            job.texts.sentence = job.restart.reason
+        if job.texts.activity == IS_STOPPING:
+            job.texts.say(job.restart.reason)
         if job.script.tracked and job.restart.progress.got_further_in(job.generation):
             # The steps of a short run are known only now that all ranks have told how far they got.
             job.restart.failed_starts = 0
         if seconds := pause(job.restart.failed_starts):
             job.restart.at = now + seconds
-            job.texts.sentence += f" in {seconds:.1f} s"
+            job.texts.say(f"{job.texts.sentence} in {seconds:.1f} s")
             return self._cluster.notify_followers(job)
         return self.start(now, job)
 
@@ -526,7 +536,8 @@ class Lifecycle:
             exits = job.incidents.exits(job.generation)
             job.ending.log_tail = next((one.log_tail for one in exits if one.member == member), job.ending.log_tail)
             return self.end(now, job, "FAILED", outages.given_up(outage, now))
-        job.texts.sentence = job.restart.reason = outages.waiting(outage, now, seconds, self._cluster.unix_offset)
+        job.restart.reason = outages.waiting(outage, now, seconds, self._cluster.unix_offset)
+        job.texts.say(job.restart.reason)
         if not seconds:
             return self.start(now, job)
         job.restart.at = now + seconds
@@ -551,7 +562,9 @@ class Lifecycle:
             # The failure of a rank may be part of an earlier incident, which a quorum has answered.
             why = job.restart.reason if cause is not None else ""
             self._add_failure(now, job, of_whole_job(now, job, why or FORGOTTEN))
-        if incidents.is_open and any(one.cause.kind in ("node", "joined") for one in incidents.incidents[-1].failures):
+        if incidents.is_open and any(
+            one.cause.kind in ("node", "joined", "restart") for one in incidents.incidents[-1].failures
+        ):
             job.protection.forget_snapshots()
         return incidents.restarted(job.generation, job.steps.last, job.steps.last_date)
 
@@ -584,7 +597,7 @@ class Lifecycle:
             self._add_failure(now, job, root_cause(now, job, cause_of_restart(now, job, job.ending.result)))
         self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
         job.data.copying_since = now if job.data.books else -1.0
-        job.texts.sentence = job.ending.result
+        job.texts.say(job.ending.result)
         if is_awaited(job.spec, job.restart.drill):
             add_note(job.texts.notes, ENDED_FIRST)
         # Its leases have ended, even if no worker said so.
@@ -604,7 +617,10 @@ class Lifecycle:
         job.places.former_nodes |= {slot.node for slot in job.slots}
         job.slots, job.tcp_store.address, job.tcp_store.node = [], StoreAddress(), ""
         job.processes.clear()
-        job.texts.sentence = SUSPENDED if self._cluster.suspended else UNHEARD
+        if self._cluster.suspended:
+            job.texts.say(SUSPENDED)
+        else:
+            job.texts.begin(IS_UNHEARD)
         job.places.queued_since = now
         change_state(job, "suspended", job.texts.sentence)
         return [persist(job), *self._cluster.notify_followers(job), *self.use_free_slots(now)]
@@ -691,8 +707,7 @@ class CopyResults:
             if job.data.copying_since >= 0 and now - job.data.copying_since > LAST_COPY_TIMEOUT:
                 job.data.copying_since = -1.0
                 why = job.data.copy_error or "the storage does not answer"
-                job.ending.result = job.texts.sentence = (
-                    f"{job.ending.result}; its last records were not copied to {job.data.books}: {why}"
-                )
+                job.ending.result += f"; its last records were not copied to {job.data.books}: {why}"
+                job.texts.say(job.ending.result)
                 effects += [persist(job), *self._cluster.notify_followers(job)]
         return effects

@@ -12,6 +12,10 @@ from seamark._base.shell import seamark_command
 from seamark._base.shortening import without_full_stop
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
+    AWAITS_QUORUM,
+    HAS_COMPLETED,
+    IS_RUNNING,
+    IS_UNHEARD,
     RANKS,
     RANKS_FINISHED,
     REPAIRED,
@@ -35,7 +39,6 @@ from seamarkd.common.detectors import (
     QUARANTINE,
     REBOOTED,
     bad_step_in,
-    code_of,
     hangs_with_its_job,
     is_bad_step,
     is_only_silent,
@@ -43,7 +46,6 @@ from seamarkd.common.detectors import (
 )
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, SESSION_STRIDE, first_line
-from seamarkd.common.last_lines import COMPLETED, RUNS
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -53,7 +55,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.waits import Waits
-from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
+from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.failures.fault_causes import cause_of, count_fault, kind_of
 from seamarkd.coordinator.model.failures.interruptions import as_event, causes_in_process, is_in_drill
@@ -201,7 +203,7 @@ class LighthouseEvents:
                 return self._quorum(now, job, event)
             case CompletedEvent():
                 job.ranks.completed = True
-                job.texts.sentence = COMPLETED
+                job.texts.begin(HAS_COMPLETED)
         return []
 
     def _failure(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
@@ -242,8 +244,8 @@ class LighthouseEvents:
                 return [*released, *ending]
         if failure.cause.kind == "exception" and not failure.cause.communication:
             # In one generation of wrapped processes, only the latest exception can be why the job gives up.
-            job.outages.bucket_failed_in = job.generation if code_of(failure.cause) == cause_codes.NO_BUCKET else -1
-        if code_of(failure.cause) == cause_codes.NO_STORE and job.state == "RUNNING":
+            job.outages.bucket_failed_in = job.generation if failure.cause.code == cause_codes.NO_BUCKET else -1
+        if failure.cause.code == cause_codes.NO_STORE and job.state == "RUNNING":
             if job.tcp_store.missing_since < 0:
                 job.tcp_store.missing_since = now
             if now - job.tcp_store.missing_since >= STORE_PATIENCE:
@@ -255,14 +257,14 @@ class LighthouseEvents:
         if job.state in ("STARTING", "RUNNING") and not is_in_drill(job):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
             # What follows is not decided yet: the job may also end, or go on without the rank.
-            job.texts.sentence = f"failure: {who} {kind_in_words(failure)} ({first_line(failure.cause.text)})"
+            job.texts.say(f"failure: {who} {kind_in_words(failure)} ({first_line(failure.cause.text)})")
             if is_bad_step(failure.cause):
-                job.texts.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
+                job.texts.say(f"rolls back after a bad step: {bad_step_in(failure.cause.text)}")
             elif failure.cause.kind == "joined":
-                job.texts.sentence = f"restarts in process: {first_line(failure.cause.text)}"
+                job.texts.say(f"restarts in process: {first_line(failure.cause.text)}")
             elif hangs_with_its_job(failure):
                 # Which rank the others wait for is not known yet.
-                job.texts.sentence = f"failure: {first_line(failure.cause.text)}"
+                job.texts.say(f"failure: {first_line(failure.cause.text)}")
         return released
 
     def _loop_hangs(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
@@ -310,7 +312,7 @@ class LighthouseEvents:
         # The lighthouse's count begins again if it is lost together with all ranks.
         job.restarts = max(event.restarts, job.restarts + (has_incident and event.iteration > 0))
         self._cluster.decide(job, decisions(job, now + self._cluster.unix_offset))
-        job.texts.sentence = RUNS
+        job.texts.begin(IS_RUNNING)
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _fault_is_over(self, now: float, job: Job) -> None:
@@ -342,15 +344,10 @@ class LighthouseEvents:
             reason = beat.waiting.get(name, "") if job.state == "RUNNING" else ""
             if not reason:
                 job.quorum.waiting_since = -1.0
-                if (
-                    job.texts.waiting_reason
-                    and job.texts.sentence == job.texts.waiting_reason
-                    and job.state == "RUNNING"
-                ):
+                if job.texts.activity == AWAITS_QUORUM and job.state == "RUNNING":
                     # A restarted lighthouse has heard from all ranks, and they go on without a new quorum.
-                    job.texts.sentence = RUNS if len(job.processes) == len(job.slots) else UNHEARD
+                    job.texts.begin(IS_RUNNING if len(job.processes) == len(job.slots) else IS_UNHEARD)
                     effects += self._cluster.notify_followers(job)
-                job.texts.waiting_reason = ""
                 continue
             if len(job.slots) < job.spec.min_ranks:
                 apart = explained(slots_by_node(job).keys() | job.places.former_nodes, self._cluster.links)
@@ -362,7 +359,7 @@ class LighthouseEvents:
             if job.tcp_store.next_node and waits >= STORE_PATIENCE and alive:
                 effects += self._restart_without_store(now, job, job.texts.sentence)
             elif job.texts.sentence != reason and waits >= WAITING_SHOWN:
-                job.texts.sentence = job.texts.waiting_reason = reason
+                job.texts.say(reason, AWAITS_QUORUM)
                 effects += self._cluster.notify_followers(job)
         return effects
 

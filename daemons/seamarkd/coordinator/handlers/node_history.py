@@ -292,12 +292,8 @@ class NodeHistory:
         if record is None:
             return status
         faults = recent_faults(record.faults, now + self.unix_offset)
-        status = replace(status, state=record.state, reason=record.reason, since=record.since, faults=faults)
-        if not record.quarantine:
-            return status
-        # Commands of earlier releases know no quarantine, and show this as the reason why the node takes no jobs.
-        unhealthy = status.unhealthy or f"it is in quarantine: {record.quarantine}"
-        return replace(status, quarantine=record.quarantine, unhealthy=unhealthy)
+        status = replace(status, state=record.state, reason=record.reason, since=record.since)
+        return replace(status, faults=faults, quarantine=record.quarantine)
 
     def absent(self, now: float) -> list[NodeStatus]:
         """The nodes that are lost, and those that have left lately."""

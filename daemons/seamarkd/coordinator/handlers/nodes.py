@@ -108,7 +108,7 @@ class Nodes:
         if hello.draining:
             for job in (cluster.jobs[name] for name in cluster.jobs_on(hello.node)):
                 if job.state == "RUNNING":
-                    job.texts.sentence = f"node {hello.node} drains: {hello.draining}"
+                    job.texts.say(f"node {hello.node} drains: {hello.draining}")
             return [*effects, *self._shards.drain(hello.node)]
         effects += self._use_free_slots(now)
         for job in cluster.jobs.values():

@@ -379,9 +379,11 @@ class Quarantine:
         if node != job.tcp_store.node:
             return [*effects, *cluster.stop_leftovers(job, node)]
         # The roster ends its workers at once. The rest of the job ends there when another node has the TCPStore.
-        sentence, job.tcp_store.refusals[node] = job.texts.sentence, why
+        sentence = job.texts.sentence
+        activity = job.texts.activity
+        job.tcp_store.refusals[node] = why
         effects += [*cluster.to_node(node, cluster.roster(now, job)), *self._stores.move(now, job)]
-        job.texts.sentence = sentence
+        job.texts.say(sentence, activity)
         return effects
 
     def _losses(self, now: float, job: Job, node: str, why: str, ended: WorkerExited | None) -> list[MemberLost]:

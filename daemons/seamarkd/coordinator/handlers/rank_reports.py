@@ -19,14 +19,13 @@ from seamark._protocol.messages import (
     SaveReport,
     TrainingReport,
 )
-from seamarkd.common.older_releases import coded_note, is_older_bucket_error
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.failures.drill import NO_DRILL, Drill
 from seamarkd.coordinator.model.failures.interruptions import is_in_drill
 from seamarkd.coordinator.model.jobs.job import Job
-from seamarkd.coordinator.model.jobs.notes import add_note, add_note_of_rank
+from seamarkd.coordinator.model.jobs.notes import add_coded_note, add_note, add_note_of_rank
 from seamarkd.coordinator.model.training.checks import thinned
 from seamarkd.coordinator.model.training.saves import outage_note, take_report, take_training, unsaved
 
@@ -44,8 +43,7 @@ class RankReports:
         report = message.report
         match report:
             case Note():
-                note = report if report.code else coded_note(report.text)
-                has_changed = add_note_of_rank(job.texts.notes, job.texts.coded_notes, note)
+                has_changed = add_note_of_rank(job.texts.notes, job.texts.coded_notes, report)
             case SaveReport():
                 has_changed = _take_save(now, job, report)
             case TrainingReport():
@@ -92,8 +90,6 @@ def is_from_latest_process(job: Job, message: RankReport | AbortJob) -> bool:
 
 def _take_outage(job: Job, member: str, report: OutageReport) -> None:
     job.outages.errors[member] = report.outage
-    if is_older_bucket_error(report.outage):
-        job.outages.bucket_failed_in = job.generation
     if report.earlier_state:
         job.saves.earlier_state = report.earlier_state
         job.script.tracked = True
@@ -140,6 +136,7 @@ def _take_save(now: float, job: Job, report: SaveReport) -> bool:
     changed = take_report(job.saves.disks, job.saves.trainings, job.saves.incomplete, report)
     if changed and not report.found and not report.error:
         job.protection.saved(now, report.step)
-    if note := outage_note(job.texts.notes, before, report, unsaved(job.saves.disks)):
-        add_note(job.texts.notes, note)
+    note = outage_note(job.texts.coded_notes, before, report, unsaved(job.saves.disks))
+    if note is not None:
+        add_coded_note(job.texts.notes, job.texts.coded_notes, note)
     return changed

@@ -115,7 +115,8 @@ class SilentHosts:
         # The failure that has ended the wait may be a consequence of the silence, such as the timeout of a collective.
         meanwhile = f"while {'node' if len(nodes) == 1 else 'nodes'} {listed(nodes)} did not answer"
         if job.state == "RESTARTING":
-            job.texts.sentence = job.restart.reason = f"{meanwhile}, {job.texts.sentence}"
+            job.restart.reason = f"{meanwhile}, {job.texts.sentence}"
+            job.texts.say(job.restart.reason)
         elif job.state == "STOPPING" and job.ending.outcome == "FAILED":
             job.ending.result = f"{meanwhile}, {job.ending.result}"
         effects = [effect for node in nodes for effect in self._failures.node_lost(now, job, node)]

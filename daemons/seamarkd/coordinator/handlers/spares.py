@@ -10,10 +10,9 @@ import logging
 from collections import Counter
 
 from seamark._protocol.codec import UnsendableError, encode
-from seamark._protocol.messages import JobImports, KeepWarm, WarmOrder, WarmReport
+from seamark._protocol.messages import IS_RUNNING, JobImports, KeepWarm, WarmOrder, WarmReport
 from seamarkd.common.counts import counted
 from seamarkd.common.effects import Send
-from seamarkd.common.last_lines import RUNS
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
@@ -85,7 +84,7 @@ class Spares:
                 effects.append(Send(route, WarmOrder(job_name, "give-up")))
         for job_name in self._staying.pop(name, []):
             if not node.draining and job_name in cluster.jobs and cluster.jobs[job_name].state == "RUNNING":
-                cluster.jobs[job_name].texts.sentence = RUNS
+                cluster.jobs[job_name].texts.begin(IS_RUNNING)
                 effects += cluster.notify_followers(cluster.jobs[job_name])
         if report.staying:
             self._staying[name] = report.staying
@@ -238,9 +237,7 @@ class Spares:
         starting = next(node for node, state in job.spares.warm.items() if state != "ready")
         why = self._cluster.nodes[leaving[0]].draining
         before = job.texts.sentence
-        job.texts.sentence = (
-            f"node {leaving[0]} drains: {why}; the job trains until {starting} has imported its modules"
-        )
+        job.texts.say(f"node {leaving[0]} drains: {why}; the job trains until {starting} has imported its modules")
         return self._cluster.notify_followers(job) if job.texts.sentence != before else []
 
 

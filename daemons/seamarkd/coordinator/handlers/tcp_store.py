@@ -69,7 +69,7 @@ class TcpStores:
         job.tcp_store.next_node = willing[0] if willing else job.tcp_store.node
         if not willing:
             why = "; ".join(job.tcp_store.refusals.values()) if alive else "no other node of the job is available"
-            job.texts.sentence = f"the TCPStore was on node {job.tcp_store.node}, which is gone: {why}"
+            job.texts.say(f"the TCPStore was on node {job.tcp_store.node}, which is gone: {why}")
             job.tcp_store.refusals.clear()
             return cluster.notify_followers(job)
         job.ranks.request = cluster.next_request()
@@ -77,7 +77,7 @@ class TcpStores:
             node = cluster.nodes.get(job.tcp_store.node)
             gone = f"drains: {node.draining}" if node is not None and node.draining else ""
             gone = gone or cut_off.get(job.tcp_store.node, "is gone")
-            job.texts.sentence = (
+            job.texts.say(
                 f"starts another TCPStore on node {job.tcp_store.next_node}: node {job.tcp_store.node} {gone}"
             )
         return [*self._ask(job, job.tcp_store.next_node), *cluster.notify_followers(job)]

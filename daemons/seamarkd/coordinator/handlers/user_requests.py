@@ -18,6 +18,7 @@ from seamark._base.shortening import shortened
 from seamark._protocol.codec import MAX_BODY
 from seamark._protocol.interfaces import host_of
 from seamark._protocol.messages import (
+    OTHER_END,
     CheckSummary,
     CoordinatorStatus,
     FollowJob,
@@ -37,7 +38,6 @@ from seamark._protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
-from seamarkd.common.older_releases import coded_stop
 from seamarkd.common.worker_exits import preemption_grace
 from seamarkd.coordinator.handlers.found_states import place_to_read
 from seamarkd.coordinator.handlers.job_details import details_of_all
@@ -236,7 +236,7 @@ class UserRequests:
             job.ending.awaits_master = False
         elif hosts is not None and not ends:
             job.ending.awaits_master = hosts.outlive_master(job.spec)
-        code = request.code or coded_stop(request.reason)
+        code = request.code or OTHER_END
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}", code=code)
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
         if effects and grace:
@@ -271,13 +271,11 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
 def _listed(job: JobStatus, room: int) -> JobStatus:
     """The status for a list of jobs: without log lines, and with long texts shortened."""
     texts = {name: shortened(getattr(job, name), room) for name in ("sentence", "notice", "result", "unsaved")}
-    # The note that repeats a difference must stay equal to its text, or it would be shown twice.
-    difference = job.checks and job.checks.difference and job.checks.difference.verdict.text
-    limits = {note: room if note == difference else room // len(job.notes) for note in job.notes}
-    notes = [shortened(note, limit) for note, limit in limits.items() if job.state not in ENDED]
-    coded = [replace(note, text=shortened(note.text, limits[note.text])) for note in job.coded_notes if notes]
+    limit = room // max(1, len(job.notes))
+    notes = [shortened(note, limit) for note in job.notes if job.state not in ENDED]
+    coded = [replace(note, text=shortened(note.text, limit)) for note in job.coded_notes if notes]
     checks = job.checks and _listed_checks(job.checks, room)
-    return replace(job, log_tail=[], notes=notes, saved="", coded_notes=coded, last_lines=[], checks=checks, **texts)
+    return replace(job, log_tail=[], notes=notes, coded_notes=coded, last_lines=[], checks=checks, **texts)
 
 
 def _listed_checks(checks: CheckSummary, room: int) -> CheckSummary:

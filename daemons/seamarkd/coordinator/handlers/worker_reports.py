@@ -10,6 +10,8 @@ from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     BUCKET_UNREACHABLE,
     IN_MEMORY,
+    IS_RUNNING,
+    IS_UNHEARD,
     ON_OTHER_HOST,
     OTHER_END,
     AbortJob,
@@ -24,8 +26,6 @@ from seamark._protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import is_unplaced
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.last_lines import RUNS
-from seamarkd.common.older_releases import coded_abort
 from seamarkd.common.timeline import pause
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, exit_cause
 from seamarkd.coordinator.handlers.failures import Failures, has_finished
@@ -33,7 +33,7 @@ from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.handlers.rank_reports import is_from_latest_process
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
-from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
+from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist, persist_and_answer
 from seamarkd.coordinator.model.failures.interruptions import is_in_drill
 from seamarkd.coordinator.model.jobs.job import Job, Process, has_slot, others_run, run_of, slot_index
@@ -87,8 +87,8 @@ class WorkerReports:
         )
         job.incidents.started(report)
         effects += self._shards.started(now, job, report)
-        if len(job.processes) == len(job.slots) and job.texts.sentence == UNHEARD:
-            job.texts.sentence = RUNS
+        if len(job.processes) == len(job.slots) and job.texts.activity == IS_UNHEARD:
+            job.texts.begin(IS_RUNNING)
         return [*self._lifecycle.run_if_all_started(job), *effects, *self._cluster.notify_followers(job)]
 
     def registered(self, now: float, job: Job, report: WorkerRegistered) -> list[Effect]:
@@ -135,7 +135,7 @@ class WorkerReports:
             # Another node has the slot now.
             return acknowledged
         if exit_cause(report.status, report.log_tail).code == cause_codes.NO_BUCKET:
-            # A rank below a launcher, or of an older release, may have sent no ``BucketReport``.
+            # A rank below a launcher may have sent no ``BucketReport``.
             job.outages.bucket_failed_in = job.generation
         # The exit of a rank that has only lost its peer may have come first, and have begun a restart.
         if (outage := open_outage(job, now)) and now < outage.deadline and is_unplaced(report) and not report.hang:
@@ -189,7 +189,6 @@ class WorkerReports:
 
     def abort(self, now: float, job: Job, report: AbortJob) -> list[Effect]:
         """Aborts the whole job at a worker's request."""
-        report = coded_abort(report)
         is_outage = report.code == BUCKET_UNREACHABLE
         if is_outage and job.state != "STOPPING":
             job.outages.bucket_failed_in = job.generation

@@ -57,7 +57,6 @@ ROSTER_RETRY = 0.5
 STOP_GRACE = 10.0
 """Seconds between SIGTERM and SIGKILL when all workers are stopped."""
 SUSPENDED = "the coordinator's host shuts down"
-UNHEARD = "waits to hear from its nodes"
 ANSWER_LOST_AFTER = 5.0
 """Seconds after which a node that has not reported its jobs on request counts as told: a message may be lost."""
 REQUEST_SHIFT = 32

@@ -2,6 +2,7 @@
 
 Both databases: ``store`` is what the shell uses, ``reader`` has the queries, ``changes`` says what a commit writes, and
 ``account_table`` limits and pages the accounts. PostgreSQL's own part is in ``postgres``.
+``migrations`` brings the data of earlier releases into today's form.
 
 SQLite: ``sqlite`` opens the file, ``sqlite_changes`` writes to it, and ``schema`` has its tables. ``database_file``
 tells Seamark's files from others, and ``environment_cleanup`` erases the environments of ended jobs.

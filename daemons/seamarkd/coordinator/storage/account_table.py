@@ -38,7 +38,7 @@ def delete_oldest(unix: float) -> list[Change]:
 def page(request: ReportRequest, database: DatabaseReader, unix: float) -> Report:
     """Returns the next page of accounts for a report. ``unix`` is the current Unix time.
 
-    Records of a newer release are left out, and those that a wrong clock has dated later than tomorrow.
+    Records that can't be read are left out, and those that a wrong clock has dated later than tomorrow.
     """
     since = midnight(request.since)
     end = next_midnight(next_midnight(midnight(unix)))

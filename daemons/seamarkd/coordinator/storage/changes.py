@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from seamarkd.common.json_records import to_json
-from seamarkd.common.older_releases import as_stored
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
@@ -135,7 +134,7 @@ def _job_changes(item: Persist, database: DatabaseReader) -> Iterator[Change]:
             yield Put("shards", [_shard_row(dataset.number, row) for row in unfinished])
     yield Put("jobs", [(job, to_json(without_old_environment(item.record)))])
     latest = {incident.number: incident for incident in item.incidents}
-    yield Put("incidents", [(job, number, to_json(as_stored(incident))) for number, incident in latest.items()])
+    yield Put("incidents", [(job, number, to_json(incident)) for number, incident in latest.items()])
 
 
 def _shard_changes(record: ShardChanges) -> Iterator[Change]:

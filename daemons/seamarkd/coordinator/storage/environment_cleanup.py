@@ -1,14 +1,11 @@
 """Deletes the environments of ended jobs from the database, because they may have secrets.
 
 The record of an ended job is written without its environment. SQLite leaves deleted text in free pages, which
-``secure_delete`` overwrites, and in its log, which is truncated. Older releases did neither, so a file that they have
-written to is rewritten when it is opened. ``application_id`` tells whether this is needed: it is the epoch of the last
-start that did the cleanup, and older releases don't change it.
+``secure_delete`` overwrites, and in its log, which is truncated.
 """
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
@@ -18,11 +15,9 @@ from msgspec import DecodeError
 from msgspec.structs import replace
 
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.json_records import from_json, to_json
+from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.model.jobs.record import JobRecord, without_environment
 from seamarkd.coordinator.storage.database_file import connect_immutable
-
-log = logging.getLogger(__name__)
 
 
 def without_old_environment(record: JobRecord) -> JobRecord:
@@ -30,45 +25,8 @@ def without_old_environment(record: JobRecord) -> JobRecord:
     return replace(record, spec=without_environment(record.spec)) if record.state in ENDED else record
 
 
-def used_by_first_release(connection: sqlite3.Connection) -> bool:
-    """Whether release 0.1.0 was the last to use the database. Also true if the last cleanup was not finished."""
-    last, cleaned = _last_starts(connection)
-    return cleaned != last
-
-
-def _last_starts(connection: sqlite3.Connection) -> tuple[int, int]:
-    """The epoch of the last start, and of the last one that did the cleanup."""
-    (last,) = connection.execute("SELECT coalesce(max(epoch), 0) FROM starts").fetchone()
-    (cleaned,) = connection.execute("PRAGMA application_id").fetchone()
-    return int(last), int(cleaned)
-
-
-def clean(connection: sqlite3.Connection, path: Path) -> bool:
-    """Deletes the environments of ended jobs when the database is opened.
-
-    Args:
-        connection: the only one to the database, with ``secure_delete`` and outside of a transaction.
-        path: of the database, for the log.
-
-    Returns:
-        False if something may be left, for example because the disk is full. The next opening tries again.
-    """
-    last, cleaned = _last_starts(connection)
-    if cleaned == last:
-        return last == 0 or _truncate_log(connection)
-    try:
-        records = [from_json(data, JobRecord) for (data,) in connection.execute("SELECT record FROM jobs").fetchall()]
-        ended = [job for job in records if job.state in ENDED and job.spec.env]
-        shorter = [(to_json(without_old_environment(job)), job.spec.name) for job in ended]
-        connection.executemany("UPDATE jobs SET record = ? WHERE name = ?", shorter)
-        connection.execute("VACUUM")
-    except sqlite3.Error as error:
-        log.warning("%s may still have environments of jobs that have ended: %s", path, error)
-        return False
-    return _truncate_log(connection)
-
-
-def _truncate_log(connection: sqlite3.Connection) -> bool:
+def truncate_log(connection: sqlite3.Connection) -> bool:
+    """Empties the write-ahead log. Returns whether that has worked."""
     try:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     except sqlite3.Error:
@@ -92,11 +50,12 @@ class Environments:
         if record is not None and record.spec.env:
             self._submissions[name] = record.submission
         elif self._submissions.pop(name, None) is not None:
-            self._in_log = self.in_copies = True
+            self._in_log = True
+            self.in_copies = True
 
     def truncate_log(self) -> None:
         """Truncates the write-ahead log, which may hold ended jobs' environment variables. Retried after a failure."""
-        self._in_log = self._in_log and not _truncate_log(self._connection)
+        self._in_log = self._in_log and not truncate_log(self._connection)
 
 
 def has_old_environment(copy: Path, submissions: dict[str, str]) -> bool:

@@ -26,8 +26,9 @@ from seamarkd.coordinator.storage.backups import FILE_SUFFIXES, backup_paths, re
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name
 from seamarkd.coordinator.storage.job_copies import clock_of, copy_path, record_in
+from seamarkd.coordinator.storage.migrations.tables import migrate
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
-from seamarkd.coordinator.storage.schema import CLEAN_END, SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage.schema import CLEAN_END, refuse_newer, version_of
 from seamarkd.coordinator.storage.sqlite_changes import adopt
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import epoch_of_new_head, last_epoch, next_epoch
@@ -157,11 +158,8 @@ def _prepare(fresh: Path, copy: Path) -> tuple[Restored, int]:
             run = connection.execute
             if run("PRAGMA integrity_check").fetchone() != ("ok",):
                 raise DatabaseFileError(damaged)
-            if (version := migrate(connection)) > SCHEMA_VERSION:
-                raise DatabaseFileError(
-                    f"{copy} was written by a newer release (schema version {version}, this one has {SCHEMA_VERSION}): "
-                    "install that release here, and repeat this command"
-                )
+            refuse_newer(copy, version_of(connection))
+            migrate(connection)
             jobs = DatabaseReader(connection).jobs()
             if any(job.copied_at >= 0 for job in jobs):
                 raise DatabaseFileError(

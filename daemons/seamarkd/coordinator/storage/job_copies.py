@@ -22,8 +22,8 @@ from seamarkd.coordinator.model.jobs.record import JobRecord, without_environmen
 from seamarkd.coordinator.storage import backups
 from seamarkd.coordinator.storage.changes import Change, Put, Sql, delete_run
 from seamarkd.coordinator.storage.database_file import is_seamarks
+from seamarkd.coordinator.storage.migrations.tables import migrate
 from seamarkd.coordinator.storage.reader import Connection, open_read_only
-from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
 from seamarkd.errors import DatabaseFileError
 
 RUNS_KEPT = 1_000
@@ -117,8 +117,6 @@ def record_in(copy: Path, job: str) -> JobRecord | None:
     if not is_seamarks(copy):
         raise DatabaseFileError(f"{copy} is not Seamark's: move it away, or give this job another --name or --books")
     with open_read_only(copy, copy=True) as reader:
-        if reader.version() > SCHEMA_VERSION:
-            raise DatabaseFileError(f"{copy} has schema version {reader.version()}: start the Seamark that wrote it")
         found = reader.job(job)
     if found is None:
         raise DatabaseFileError(f"{copy} has no job {job}: move it away")

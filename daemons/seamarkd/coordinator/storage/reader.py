@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from seamark._protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, ShardEntry
 from seamarkd.common.json_records import from_json
-from seamarkd.common.older_releases import from_stored
 from seamarkd.coordinator.model.failures.incidents import KEPT
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.model.nodes.node_states import NodeRecord
@@ -22,6 +21,8 @@ from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun
 from seamarkd.coordinator.shards.service import DECISION_HISTORY
+from seamarkd.coordinator.storage.migrations.tables import migrate
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, refuse_newer, version_of
 from seamarkd.errors import DatabaseFileError
 
 log = logging.getLogger(__name__)
@@ -58,14 +59,18 @@ class DatabaseReader:
 
     def job(self, name: str) -> JobRecord | None:
         """The record of a job."""
+        record = self._job_record(name)
+        return None if record is None else _decode_or_fail(f"the record of job {name}", record, JobRecord)
+
+    def _job_record(self, name: str) -> bytes | None:
         row = self._connection.execute("SELECT record FROM jobs WHERE name = ?", (name,)).fetchone()
-        return _decode_or_fail(f"the record of job {name}", row[0], JobRecord) if row else None
+        return row[0] if row else None
 
     def jobs(self) -> list[JobRecord]:
         """All job records.
 
         Raises:
-            DatabaseFileError: a newer release has written a record that this one can't read.
+            DatabaseFileError: a record can't be read.
         """
         return list(self.each_job())
 
@@ -76,18 +81,16 @@ class DatabaseReader:
 
     def incidents(self, job: str) -> list[Incident]:
         """The latest incidents of a job, as many as a coordinator keeps in memory, oldest first."""
+        return _decode_readable(f"incidents of job {job}", self._incident_rows(job), Incident)
+
+    def _incident_rows(self, job: str) -> list[tuple[bytes]]:
         rows = self._connection.execute(
             "SELECT record FROM incidents WHERE job = ? ORDER BY number DESC LIMIT ?", (job, KEPT)
         ).fetchall()
-        stored = _decode_readable(f"incidents of job {job}", rows[::-1], Incident)
-        record = self.job(job) if stored else None
-        outcomes = record.incident_outcomes if record else {}
-        return [from_stored(incident, outcomes.get(incident.number, "")) for incident in stored]
+        return rows[::-1]
 
     def datasets(self, job: str) -> list[tuple[int, Dataset]]:
         """The data sets of a job, by number."""
-        if self.version() < 2:
-            return []  # the file of an old release, which a read-only connection does not migrate
         rows = self._connection.execute("SELECT number, spec FROM datasets WHERE job = ? ORDER BY number", (job,))
         return [
             (number, _decode_or_fail(f"a data set of job {job}", spec, Dataset)) for number, spec in rows.fetchall()
@@ -111,11 +114,6 @@ class DatabaseReader:
             return None
         saved = self.shards(job)
         return PreviousRun(record.state, saved.datasets, record.inputs, saved.decisions, argv=record.spec.argv)
-
-    def version(self) -> int:
-        """The version of the tables."""
-        (version,) = self._connection.execute("PRAGMA user_version").fetchone()
-        return int(version)
 
     def _done_shards(self, dataset: int) -> list[tuple[int, int]]:
         return self._connection.execute(
@@ -145,25 +143,18 @@ class DatabaseReader:
 
     def accounts(self, after: str, before: str, limit: int) -> list[tuple[str, bytes]]:
         """The accounts between these two names, in their order; see ``account_table.py``."""
-        if not self.has_table("time_accounts"):
-            return []
         return self._connection.execute(
             "SELECT name, record FROM time_accounts WHERE name > ? AND name < ? ORDER BY name LIMIT ?",
             (after, before, limit),
         ).fetchall()
 
     def nodes(self) -> dict[str, NodeRecord]:
-        """What the last coordinator knew of its nodes. Records that only a newer release can read are left out."""
+        """What the last coordinator knew of its nodes. Records that can't be read are left out."""
         found = {}
-        if self.has_table("nodes"):
-            for name, record in self._connection.execute("SELECT name, record FROM nodes"):
-                with suppress(msgspec.DecodeError):
-                    found[name] = from_json(record, NodeRecord)
+        for name, record in self._connection.execute("SELECT name, record FROM nodes"):
+            with suppress(msgspec.DecodeError):
+                found[name] = from_json(record, NodeRecord)
         return found
-
-    def has_table(self, table: str) -> bool:
-        """Whether one of the ``LATER_TABLES`` exists yet."""
-        return bool(self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchall())
 
     def _answers(self, job: str) -> list[SavedAnswer]:
         rows = self._connection.execute("SELECT consumer, request, answer FROM replies WHERE job = ?", (job,))
@@ -184,19 +175,31 @@ class DatabaseReader:
 
 @contextmanager
 def open_read_only(path: Path, *, copy: bool = False) -> Iterator[DatabaseReader]:
-    """Opens a database that no daemon has locked.
+    """Opens a database that no daemon has locked. One of an earlier schema is migrated in memory.
 
     Args:
         path: the file.
         copy: no program writes to the file, and its file system may have no locks.
 
     Raises:
-        DatabaseFileError: the file is no database, or a daemon has locked it.
+        DatabaseFileError: the file is no database, has a newer schema, or a daemon has locked it.
     """
     try:
         address = f"{path.absolute().as_uri()}?mode=ro{'&immutable=1' if copy else ''}"
-        with closing(DatabaseReader(sqlite3.connect(address, uri=True))) as reader:
-            yield reader
+        with closing(sqlite3.connect(address, uri=True)) as file:
+            version = version_of(file)
+            refuse_newer(path, version)
+            if version == SCHEMA_VERSION:
+                yield DatabaseReader(file)
+                return
+            with closing(sqlite3.connect(":memory:", isolation_level=None)) as migrated:
+                # Without the lock of a transaction, the backup would wait for a coordinator that starts meanwhile.
+                file.execute("BEGIN")
+                version_of(file)
+                file.backup(migrated)
+                file.rollback()
+                migrate(migrated)
+                yield DatabaseReader(migrated)
     except sqlite3.Error as error:
         raise DatabaseFileError(f"{path}: {error}") from error
 
@@ -213,8 +216,9 @@ def _decode_or_fail[T](what: str, record: bytes, kind: type[T]) -> T:
 
 
 def _decode_readable[T](what: str, rows: Iterable[tuple[bytes]], kind: type[T]) -> list[T]:
-    """Decodes the records that this release can read. They are history, so the others can be left out."""
-    found, unreadable = [], ""
+    """Decodes the records that can be read. They are history, so the others can be left out."""
+    found = []
+    unreadable = ""
     for (record,) in rows:
         try:
             found.append(from_json(record, kind))

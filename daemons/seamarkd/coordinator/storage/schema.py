@@ -1,20 +1,18 @@
-"""The tables of the coordinator's SQLite database, by version.
-
-When a file of an older version is opened, it is migrated in one transaction. A file of a newer version is not changed.
-"""
+"""The tables of the coordinator's SQLite database. ``migrations`` creates them, and raises a file's version."""
 
 from __future__ import annotations
 
 import sqlite3
 
-_VERSION_1 = """
+from seamarkd.errors import DatabaseFileError
+
+SCHEMA_VERSION = 3
+_SCHEMA = """
 CREATE TABLE starts (epoch INTEGER PRIMARY KEY) STRICT;
 CREATE TABLE jobs (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
 CREATE TABLE incidents (
     job TEXT NOT NULL, number INTEGER NOT NULL, record BLOB NOT NULL, PRIMARY KEY (job, number)
 ) STRICT, WITHOUT ROWID;
-"""
-_VERSION_2 = """
 CREATE TABLE datasets (number INTEGER PRIMARY KEY, job TEXT NOT NULL, spec BLOB NOT NULL) STRICT;
 CREATE INDEX datasets_of_job ON datasets (job);
 CREATE TABLE shards (
@@ -28,37 +26,34 @@ CREATE TABLE replies (
 ) STRICT, WITHOUT ROWID;
 CREATE TABLE decisions (number INTEGER PRIMARY KEY, job TEXT NOT NULL, record BLOB NOT NULL) STRICT;
 CREATE INDEX decisions_of_job ON decisions (job);
+CREATE TABLE nodes (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
+CREATE TABLE time_accounts (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT
 """
-LATER_TABLES = {
-    table: f"CREATE TABLE IF NOT EXISTS {table} (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT"
-    for table in ("nodes", "time_accounts")
-}
-"""Tables that are created with their first record. They don't count as a new version of the file, so release 0.1.0
-opens it, and ignores them."""
+_STATEMENTS = [text.strip() for text in _SCHEMA.split(";")]
+TABLES = [text.encode() for text in _STATEMENTS if text.startswith("CREATE TABLE")]
+"""The statements that create the tables. SQLite keeps them in the file as they are."""
 CLEAN_END = 0
 """Marker in the table ``starts``: the coordinator shut down after its last change, so no job has started since."""
-_STEPS = (_VERSION_1, _VERSION_2)
-SCHEMA_VERSION = len(_STEPS)
-TABLES = [text.strip().encode() for text in "".join(_STEPS).split(";") if text.strip().startswith("CREATE TABLE")]
-"""The statements that create the tables. SQLite keeps them in the file as they are."""
 
 
-def migrate(connection: sqlite3.Connection) -> int:
-    """Creates the tables, or migrates those of an older version.
+def create_missing_tables(connection: sqlite3.Connection) -> None:
+    """Creates the tables and indexes that the database does not have."""
+    existing = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
+    for statement in _STATEMENTS:
+        name = statement.split()[2]
+        if name not in existing:
+            connection.execute(statement)
 
-    Returns:
-        The version that the file had. If it is higher than ``SCHEMA_VERSION``, nothing was changed.
 
-    Raises:
-        sqlite3.Error: the file can't be written, and was not changed.
-    """
+def version_of(connection: sqlite3.Connection) -> int:
+    """Returns the schema version of a database; 0 if it has no tables yet."""
     (version,) = connection.execute("PRAGMA user_version").fetchone()
-    if version < SCHEMA_VERSION:
-        steps = "".join(_STEPS[version:])
-        try:
-            connection.executescript(f"BEGIN IMMEDIATE;{steps}PRAGMA user_version = {SCHEMA_VERSION};COMMIT;")
-        except BaseException:
-            if connection.in_transaction:
-                connection.execute("ROLLBACK")
-            raise
     return int(version)
+
+
+def refuse_newer(place: object, version: int, own_version: int = SCHEMA_VERSION) -> None:
+    """Raises DatabaseFileError if the database at ``place`` has a schema that this release does not know."""
+    if version > own_version:
+        raise DatabaseFileError(
+            f"{place} has schema version {version}, this Seamark writes {own_version}: start the Seamark that wrote it"
+        )

@@ -29,7 +29,8 @@ from seamarkd.coordinator.storage.changes import Change
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.environment_cleanup import without_old_environment
 from seamarkd.coordinator.storage.head_restore import epoch_of_restore
-from seamarkd.coordinator.storage.schema import CLEAN_END, SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage.migrations.tables import migrate
+from seamarkd.coordinator.storage.schema import CLEAN_END, refuse_newer, version_of
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
@@ -55,7 +56,7 @@ class Database(Store):
             no nodes: the only one ends with the job, and the next run may be on another host.
 
     Raises:
-        DatabaseFileError: the file is no database, is damaged, belongs to another program or a newer release, or is
+        DatabaseFileError: the file is no database, is damaged, belongs to another program or has a newer schema, or is
             locked by another daemon; or it is missing although it existed before.
     """
 
@@ -164,21 +165,17 @@ class Database(Store):
             damage = sqlite3.DatabaseError(str(verdict))
             damage.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
             raise damage
-        found = migrate(self._connection)
-        if found > SCHEMA_VERSION:
-            raise DatabaseFileError(
-                f"{self.path} has schema version {found}, this Seamark writes {SCHEMA_VERSION}: "
-                "start the Seamark that wrote it"
-            )
-        if environment_cleanup.used_by_first_release(self._connection) and self.has_table("nodes"):
-            # Release 0.1.0 does not update this table, and nodes may have come and gone while it ran.
-            run("DELETE FROM nodes")
-        clean = environment_cleanup.clean(self._connection, self.path)
-        self.epoch = self._begin_epoch(clean=clean)
+        version = version_of(self._connection)
+        refuse_newer(self.path, version)
+        migrate(self._connection)
+        if version:
+            # The log may have environments of ended jobs, if the last coordinator was killed or the file was migrated.
+            environment_cleanup.truncate_log(self._connection)
+        self.epoch = self._begin_epoch()
         backup_paths = backups.backup_paths(self.path)
         self._environments = environment_cleanup.Environments(self._connection, self.each_job(), backup_paths)
 
-    def _begin_epoch(self, *, clean: bool) -> int:
+    def _begin_epoch(self) -> int:
         run = self._connection.execute
         (last,) = run("SELECT coalesce(max(epoch), 0) FROM starts").fetchone()
         # A file beside the database also has the epoch: a restored backup has an older one, and ids depend on it.
@@ -186,8 +183,6 @@ class Database(Store):
         run("BEGIN IMMEDIATE")
         run("DELETE FROM starts")
         run("INSERT INTO starts VALUES (?)", (epoch,))
-        if clean:
-            run(f"PRAGMA application_id = {epoch}")
         run("COMMIT")
         return epoch
 

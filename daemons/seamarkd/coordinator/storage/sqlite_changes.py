@@ -14,7 +14,6 @@ from pathlib import Path
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.changes import REPLACE_SHARD, Change, Delete, Put, PutShards, Sql
 from seamarkd.coordinator.storage.job_copies import JOB_TABLES, adoption_changes
-from seamarkd.coordinator.storage.schema import LATER_TABLES
 
 _PUT_SHARD = f"INSERT INTO shards VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) {REPLACE_SHARD}"
 
@@ -47,13 +46,10 @@ def _run(connection: sqlite3.Connection, change: Change) -> None:
     elif isinstance(change, PutShards):
         if connection.executemany(_PUT_SHARD, change.rows).rowcount != len(change.rows):
             raise NewerShardError(change.refusal)
-    else:
-        if change.table in LATER_TABLES:
-            connection.execute(LATER_TABLES[change.table])
-        if isinstance(change, Delete):
-            _delete(connection, change)
-        elif change.rows:
-            _put(connection, change)
+    elif isinstance(change, Delete):
+        _delete(connection, change)
+    elif change.rows:
+        _put(connection, change)
 
 
 def _put(connection: sqlite3.Connection, change: Put) -> None:

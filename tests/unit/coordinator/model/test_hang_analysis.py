@@ -58,8 +58,12 @@ def test_the_blocking_ranks_are_found_from_their_collective_counts(
     assert blocking_ranks(ranks) == found
 
 
+def explained(told: dict[int, Whereabouts]) -> list[str]:
+    return [place.text for place in explain_hang(told, blocking_ranks(told.values()))]
+
+
 def test_the_explanation_names_the_missed_collective_and_the_line_of_code() -> None:
-    assert explain_hang({0: rank(0, "all_reduce", a=5), 1: UNASKED, 2: rank(2, "all_reduce", a=5)}) == [
+    assert explained({0: rank(0, "all_reduce", a=5), 1: UNASKED, 2: rank(2, "all_reduce", a=5)}) == [
         "rank 1 is waited for: it has not joined all_reduce (number 5 of process group a), and is at "
         "train.py:7 in load (it runs native code)",
         "rank 0 is at train.py:0 in step, in all_reduce",
@@ -69,7 +73,7 @@ def test_the_explanation_names_the_missed_collective_and_the_line_of_code() -> N
 
 def test_the_explanation_names_the_rank_that_has_made_the_odd_call() -> None:
     usual = {number: Whereabouts(number, ["t.py:9 in step"], "all_reduce", {"a": Joined(5)}) for number in (0, 2)}
-    assert explain_hang(usual | {1: rank(1, "barrier", a=5)}) == [
+    assert explained(usual | {1: rank(1, "barrier", a=5)}) == [
         "rank 1 has made a different call than the others: it is at train.py:1 in step, in barrier",
         "ranks 0, 2 are at t.py:9 in step, in all_reduce",
     ]
@@ -78,7 +82,7 @@ def test_the_explanation_names_the_rank_that_has_made_the_odd_call() -> None:
 
 def test_the_explanation_says_that_a_rank_was_stopped_by_a_signal() -> None:
     stopped = Whereabouts(1, seen="stopped by a signal, 3 steps done")
-    assert explain_hang({0: rank(0, "all_reduce", a=5), 1: stopped}) == [
+    assert explained({0: rank(0, "all_reduce", a=5), 1: stopped}) == [
         "rank 1 is waited for: it has not joined all_reduce (number 5 of process group a), and is stopped by a signal, "
         "3 steps done",
         "rank 0 is at train.py:0 in step, in all_reduce",
@@ -88,7 +92,7 @@ def test_the_explanation_says_that_a_rank_was_stopped_by_a_signal() -> None:
 def test_ranks_at_the_same_place_share_a_sentence() -> None:
     ahead = Whereabouts(0, ["train.py:9 in save", "train.py:50 in main"], "barrier", {"0": Joined(7, "barrier")})
     behind = {n: Whereabouts(n, ["train.py:3 in step"], "", {"0": Joined(6, "all_reduce")}) for n in range(1, 500)}
-    assert explain_hang({0: ahead, **behind}) == [
+    assert explained({0: ahead, **behind}) == [
         "ranks 1, 2, 3, 4, 5, 6, 7, 8 and 491 more are waited for: they have not joined barrier (number 7 of process "
         "group 0), and are at train.py:3 in step",
         "rank 0 is at train.py:9 in save, in barrier",

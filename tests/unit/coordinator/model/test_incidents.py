@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     REPLACED,
     Cause,
@@ -78,7 +79,7 @@ def test_the_root_cause_comes_first() -> None:
 def test_a_lost_node_comes_before_the_ranks_that_have_exited_because_of_it() -> None:
     text = "exited with code 1: RuntimeError: [gloo/transport/tcp/pair.cc:561] Connection closed by peer"
     log = IncidentLog()
-    failed(log, msgspec.structs.replace(failure(0, at=1.0), cause=Cause("exit", status=1, text=text)))
+    failed(log, msgspec.structs.replace(failure(0, at=1.0), cause=Cause("exit", 1, text, code=cause_codes.PEER_GONE)))
     failed(log, msgspec.structs.replace(failure(1, at=3.0), cause=Cause("node")))
     assert [reported.rank for reported in log.incidents[0].failures] == [1, 0]
 
@@ -189,7 +190,7 @@ def test_a_timeline_belongs_to_the_incident_that_led_to_its_iteration() -> None:
 
 
 def hang(rank: int) -> Failure:
-    cause = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s")
+    cause = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s", code=cause_codes.JOB_HANG)
     return msgspec.structs.replace(failure(rank, "faulted"), cause=cause)
 
 
@@ -215,7 +216,8 @@ def test_the_incident_of_a_hang_names_the_rank_that_is_waited_for(reporter: int,
     ((named,),) = (incident.failures for incident in log.incidents)
     assert (named.member, named.incarnation, named.rank) == ("j/1", "i1", 1)
     assert named.node == ("n" if reporter == 1 else "n1")
-    assert named.cause.text.splitlines()[1].startswith("rank 1 is waited for")
+    assert named.awaited == (1,)
+    assert named.places[0].text.startswith("rank 1 is waited for")
 
 
 @pytest.mark.parametrize("reporter", [0, 1])

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._protocol.messages import SaveReport
-from seamarkd.common.last_lines import for_older_commands
-from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
+from seamark._protocol.messages import NO_KNOWN_STEP, Note, SaveReport
+from seamarkd.coordinator.model.jobs.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_coded_note, add_note
 from seamarkd.coordinator.model.training.saves import (
     DIRECTORIES_KEPT,
     OUTAGES_NOTED,
@@ -23,11 +22,12 @@ def after(*reports: SaveReport) -> tuple[Disks, list[str]]:
     disks: Disks = {}
     incomplete: Incomplete = {}
     notes: list[str] = []
+    coded_notes: list[Note] = []
     for report in reports:
         before = unsaved(disks)
         take_report(disks, {}, incomplete, report)
-        if note := outage_note(notes, before, report, unsaved(disks)):
-            add_note(notes, note)
+        if note := outage_note(coded_notes, before, report, unsaved(disks)):
+            add_coded_note(notes, coded_notes, note)
     return disks, notes
 
 
@@ -38,7 +38,7 @@ def half(step: int, part: int, attempt: str = "a", error: str = "") -> SaveRepor
 @pytest.mark.parametrize(
     ("reports", "checkpoint", "ending"),
     [
-        ([], 0, "unless the script has saved one by itself"),
+        ([], 0, NO_KNOWN_STEP),
         ([], 7, "is step 7"),
         ([SaveReport("", -1, found=True)], 7, "no step has been saved"),
         ([SaveReport("", 9)], 7, "is step 9"),
@@ -48,7 +48,8 @@ def half(step: int, part: int, attempt: str = "a", error: str = "") -> SaveRepor
     ],
 )
 def test_the_status_names_the_newest_step_on_the_disk(reports: list[SaveReport], checkpoint: int, ending: str) -> None:
-    assert for_older_commands([newest_saved(after(*reports)[0], checkpoint)]).endswith(ending)
+    line = newest_saved(after(*reports)[0], checkpoint)
+    assert (line.text or line.code).endswith(ending)
 
 
 def test_only_a_complete_save_in_the_same_directory_ends_a_failure() -> None:

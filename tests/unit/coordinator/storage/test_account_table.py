@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -16,11 +13,8 @@ from seamarkd.coordinator.model.training.accounting import midnight
 from seamarkd.coordinator.model.training.accounts import OPEN
 from seamarkd.coordinator.storage import account_table
 from seamarkd.coordinator.storage.account_table import YEAR, page
-from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.sqlite import Database
 from support.coordinator_stores import OpenStore, lead
-from support.first_release import FIRST_RELEASE
-from support.released import released_wheel
 
 NOW = 1_790_000_000
 DAY = 86_400
@@ -67,16 +61,6 @@ def test_a_report_comes_in_parts_and_begins_at_midnight(open_store: OpenStore, m
         assert (first.request, first.since, first.times, first.faults) == (1, today, [time], [fault])
         second = page(ReportRequest(2, NOW, first.following), store, NOW)
         assert (second.times, second.faults, second.following) == ([], [], "")
-
-
-def test_release_0_1_0_opens_the_file_and_keeps_the_accounts(tmp_path: Path) -> None:
-    path = tmp_path / "m.db"
-    with Database(path) as database:
-        database.save_accounts({key(NOW): b"1"}, NOW)
-    env = {**os.environ, "PYTHONPATH": str(released_wheel("0.1.0"))}
-    subprocess.run([sys.executable, "-c", FIRST_RELEASE, str(path)], env=env, cwd=tmp_path, check=True)
-    with open_read_only(path) as reader:
-        assert reader.accounts(*ALL) == [(key(NOW), b"1")]
 
 
 def test_the_accounts_move_to_postgresql(tmp_path: Path, postgres_url: str) -> None:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.jobs.record import JobRecord
-from seamarkd.coordinator.storage import environment_cleanup, sqlite
-from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage import sqlite
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
 from support.stored_records import incident, record
@@ -81,54 +77,3 @@ def test_backups_are_cleaned_when_the_coordinator_ends_or_starts_again(
         assert database.backups_have_old_environment
         database.back_up()
         assert files_with(tmp_path, "job:hunter2") == set()
-
-
-def of_an_older_release(path: Path, *records: JobRecord) -> None:
-    """A database as release 0.1.0 (b77808f) leaves it: with environments, and deleted text in free pages."""
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        run = connection.execute
-        run("PRAGMA secure_delete = OFF")
-        run("PRAGMA journal_mode = WAL")
-        migrate(connection)
-        run("INSERT OR REPLACE INTO starts SELECT coalesce(max(epoch), 0) + 1 FROM starts")
-        for job_record in records:
-            for _ in range(3):
-                run("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (job_record.spec.name, to_json(job_record)))
-        run("INSERT INTO jobs VALUES ('gone', ?)", (to_json(job("FAILED", "gone")),))
-        run("DELETE FROM jobs WHERE name = 'gone'")
-
-
-def test_a_database_of_an_older_release_is_cleaned_at_its_opening(tmp_path: Path) -> None:
-    path = tmp_path / "m.db"
-    of_an_older_release(path, job("SUCCEEDED"), job("RUNNING", "living"))
-    path.with_name("m.db.backup-1").write_bytes(path.read_bytes())
-    assert files_with(tmp_path, "gone:hunter2") == {"m.db", "m.db.backup-1"}
-    with Database(path) as database:
-        assert files_with(tmp_path, "job:hunter2") == {"m.db.backup-1"}
-        database.back_up()
-        for name in ("job", "gone"):
-            assert files_with(tmp_path, f"{name}:hunter2") == set()
-        assert database.job("living") == job("RUNNING", "living")
-        database.commit([Persist(job("SUCCEEDED", "living"), ())])
-    assert files_with(tmp_path, "hunter2") == set()
-
-    # The older release again: it can read the file, and leaves such text in it as before.
-    with closing(sqlite3.connect(path)) as connection:
-        assert connection.execute("PRAGMA user_version").fetchone() == (SCHEMA_VERSION,) == (2,)
-    of_an_older_release(path, job("FAILED", "later"))
-    assert files_with(tmp_path, "gone:hunter2") == {"m.db"}
-    with Database(path):
-        assert files_with(tmp_path, "hunter2") == set()
-
-
-def test_a_database_that_can_t_be_cleaned_now_is_cleaned_later(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    path = tmp_path / "m.db"
-    of_an_older_release(path, job("SUCCEEDED"))
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA query_only = ON")
-        assert not environment_cleanup.clean(connection, path)
-    assert "may still have environments of jobs that have ended" in caplog.text
-    with Database(path):
-        assert files_with(tmp_path, "hunter2") == set()

@@ -122,7 +122,7 @@ def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> 
     for file in (newer, one_job, whole):
         file.write_bytes(copy.read_bytes())
     with sqlite3.connect(newer) as connection:
-        connection.execute("PRAGMA user_version = 3")
+        connection.execute("PRAGMA user_version = 99")
     with sqlite3.connect(one_job) as connection:
         connection.execute("UPDATE jobs SET record = ?", (to_json(replace(record(), copied_at=5.0)),))
     for file, words in {
@@ -130,7 +130,7 @@ def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> 
         tmp_path: "is a directory",
         text: "is not a copy of a coordinator's database",
         half: "is damaged: use the other copy beside it",
-        newer: "was written by a newer release",
+        newer: "has schema version 99",
         one_job: "has the records of one job",
     }.items():
         with pytest.raises(DatabaseFileError, match=words):

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from seamarkd.coordinator.model.nodes.node_states import NodeRecord
 from seamarkd.coordinator.storage.reader import open_read_only
-from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
-from support.first_release import FIRST_RELEASE
-from support.released import released_wheel
 
 LOST = NodeRecord("lost", "sends no heartbeat", 1_000.0, 8, {20_000: 2})
 UP = NodeRecord("up", "", 2_000.0, 4)
@@ -31,7 +24,7 @@ def test_records_of_nodes_survive_a_restart_until_they_are_deleted(tmp_path: Pat
     with Database(path) as database:
         assert database.nodes() == {"a": LOST}
     with open_read_only(path) as reader:
-        assert reader.version() == SCHEMA_VERSION == 2, "release 0.1.0 refuses a higher version"
+        assert reader.nodes() == {"a": LOST}
 
 
 def test_a_standalone_job_remembers_no_node(tmp_path: Path) -> None:
@@ -55,14 +48,3 @@ def test_a_refused_write_changes_nothing_and_says_what_to_do(tmp_path: Path) -> 
             database.save_nodes({"a": UP})
         database._connection.execute("PRAGMA query_only = OFF")
         assert database.nodes() == {"a": LOST}
-
-
-def test_records_are_forgotten_if_the_first_release_has_used_the_file_since(tmp_path: Path) -> None:
-    """Nodes may have come and gone meanwhile."""
-    path = tmp_path / "m.db"
-    with Database(path) as database:
-        database.save_nodes({"a": LOST})
-    env = {**os.environ, "PYTHONPATH": str(released_wheel("0.1.0"))}
-    subprocess.run([sys.executable, "-c", FIRST_RELEASE, str(path)], env=env, cwd=tmp_path, check=True)
-    with closing(Database(path)) as database:
-        assert database.nodes() == {}

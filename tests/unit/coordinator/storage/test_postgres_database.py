@@ -55,7 +55,7 @@ def test_tables_of_another_program_or_a_newer_release_stay_as_they_are(postgres_
         lead(postgres_url, 1)
         PostgresDatabase(postgres_url, 1).close()
         connection.execute("UPDATE seamark SET value = 99 WHERE name = 'schema'")
-        with pytest.raises(DatabaseFileError, match="schema version 99, this Seamark writes 1: start the Seamark that"):
+        with pytest.raises(DatabaseFileError, match="schema version 99, this Seamark writes 2: start the Seamark that"):
             PostgresDatabase(postgres_url, 1)
 
 

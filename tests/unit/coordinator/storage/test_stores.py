@@ -46,7 +46,7 @@ def test_a_new_job_of_a_name_does_not_inherit_incidents(open_store: OpenStore) -
 def test_an_incident_keeps_its_outcome(open_store: OpenStore) -> None:
     decided = replace(incident(1), outcome=REPLACED)
     with open_store() as store:
-        store.commit([Persist(replace(record(), incident_outcomes={1: REPLACED}), (decided,))])
+        store.commit([Persist(record(), (decided,))])
         assert [each.outcome for each in store.incidents("job")] == [REPLACED]
 
 

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from seamark._base.environment import DRILL, DrillStage
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause, Failure, JobSpec
-from seamarkd.common.detectors import A_DRILL
 
 NO_DRILL = "there is no drill, because "
 ENDED_FIRST = (
@@ -40,7 +39,7 @@ class Drill(Struct, frozen=True):
     @property
     def text(self) -> str:
         """The cause of the restart, for the user."""
-        return f"{A_DRILL}rank {self.rank} was killed on purpose after {self.step} steps"
+        return f"drill: rank {self.rank} was killed on purpose after {self.step} steps"
 
     def in_place_of(self, failure: Failure) -> Failure:
         """Returns the drill as the cause of a worker's end. All workers get the same one, so it is recorded once."""

@@ -8,7 +8,7 @@ from seamark._base.shortening import without_full_stop
 from seamark._protocol.messages import NOT_THE_HOST, Failure, Incident
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
 from seamark._worker.hangs.timeouts import MORE_TIME
-from seamarkd.common.detectors import hangs_with_its_job, is_own
+from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
 from seamarkd.coordinator.model.failures.restart_limits import Fault, Kind
@@ -84,7 +84,7 @@ def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
         case "hang":
             return "own"
         case "exception":
-            return "own" if is_own(cause) and not cause.communication else "outage"
+            return "own" if cause.is_own and not cause.communication else "outage"
         case "signal" if cause.status in CRASHES and shows_progress:
             return "own"
         case "exit" if shows_progress and comes_again(cause, incident.log_tail):
@@ -102,11 +102,9 @@ def cause_of(incident: Incident, directory: str) -> str:
         case "store":
             return "its TCPStore ended; store.log, beside the logs of the ranks, says why"
         case "hang":
-            # The lines after the first say where the ranks are, and their callers are indented.
-            lines = [line for hang in _hangs(incident) for line in hang.cause.text.splitlines()[1:]]
-            places = "; ".join([line for line in lines if not line.startswith(" ")][:PLACES_NAMED])
+            places = [place.text for failure in incident.failures for place in failure.places]
             who = JOB_HANGS if hangs_with_its_job(root) else f"rank {root.rank} hangs"
-            return f"{who}: {places or what}"
+            return f"{who}: {'; '.join(places[:PLACES_NAMED]) or what}"
         case "exception":
             return f"rank {root.rank} raised {what}{_place(root.cause.text, directory)}"
     place = _place("\n".join(incident.log_tail), directory)
@@ -126,16 +124,12 @@ def _lines_of(incident: Incident) -> list[str]:
         return []
     if cause.kind != "exception":
         return incident.log_tail
-    return cause.text.splitlines()[: -1 if is_own(cause) else None][-LINES_SHOWN:]
+    return cause.text.splitlines()[-LINES_SHOWN:]
 
 
 def _root(incident: Incident) -> Failure:
     """Returns the incident's root failure, skipping ranks that were only replaced for being uninterruptible."""
     return next((failure for failure in incident.failures if failure.cause.kind != "stuck"), incident.failures[0])
-
-
-def _hangs(incident: Incident) -> list[Failure]:
-    return [failure for failure in incident.failures if failure.cause.kind in ("hang", "stuck")]
 
 
 def _place(traceback: str, directory: str) -> str:

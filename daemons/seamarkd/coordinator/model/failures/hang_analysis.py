@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from seamark._base.shortening import listed
-from seamark._protocol.messages import Whereabouts
+from seamark._protocol.messages import RankPlace, Whereabouts
 
-MOST_LINES = 20
+MOST_PLACES = 20
 MOST_CALLERS = 5
 
 
@@ -86,32 +86,28 @@ def _common(told: Iterable[Whereabouts]) -> MissedCollective | None:
 
 
 def explain_hang(
-    told: Mapping[int, Whereabouts], missing: Mapping[int, MissedCollective | None] | None = None
-) -> list[str]:
-    """Tells the user which ranks are waited for, and where each rank is. Ranks at the same place share a line.
-
-    ``missing`` is the result of ``blocking_ranks``, if it is known.
-    """
-    missing = blocking_ranks(told.values()) if missing is None else missing
-    places: dict[tuple[bool, MissedCollective | None, str, tuple[str, ...]], list[int]] = {}
-    for rank, report in sorted(told.items()):
-        callers = tuple(report.stack[1 : 1 + MOST_CALLERS]) if rank in missing else ()
-        places.setdefault((rank not in missing, missing.get(rank), _at(report), callers), []).append(rank)
-    lines = []
-    for (_, missed, place, callers), ranks in sorted(places.items(), key=lambda found: (found[0][0], found[1])):
+    told: Mapping[int, Whereabouts], awaited: Mapping[int, MissedCollective | None]
+) -> tuple[RankPlace, ...]:
+    """Says where each rank is, beginning with the ``awaited`` ones. Ranks at the same place share an entry."""
+    groups: dict[tuple[bool, MissedCollective | None, str, tuple[str, ...]], list[int]] = {}
+    for rank in sorted(told, key=lambda rank: (rank not in awaited, rank)):
+        callers = tuple(told[rank].stack[1 : 1 + MOST_CALLERS]) if rank in awaited else ()
+        groups.setdefault((rank in awaited, awaited.get(rank), _at(told[rank]), callers), []).append(rank)
+    places = []
+    for (is_awaited, missed, place, callers), ranks in groups.items():
         several = len(ranks) > 1
         who, be, have = (f"ranks {listed(ranks)}", "are", "have") if several else (f"rank {ranks[0]}", "is", "has")
         it = "they" if several else "it"
-        if ranks[0] not in missing:
-            lines.append(f"{who} {be} {place}")
+        if not is_awaited:
+            text = f"{who} {be} {place}"
         elif missed is None and told[ranks[0]].waits_in and told[ranks[0]].joined is not None:
-            lines.append(f"{who} {have} made a different call than the others: {it} {be} {place}")
+            text = f"{who} {have} made a different call than the others: {it} {be} {place}"
         elif missed is None:
-            lines.append(f"{who} {be} waited for: {it} {be} {place}")
+            text = f"{who} {be} waited for: {it} {be} {place}"
         else:
-            lines.append(f"{who} {be} waited for: {it} {have} not joined {missed}, and {be} {place}")
-        lines += [f"  called from {call}" for call in callers]
-    return lines[:MOST_LINES]
+            text = f"{who} {be} waited for: {it} {have} not joined {missed}, and {be} {place}"
+        places.append(RankPlace(text, callers))
+    return tuple(places[:MOST_PLACES])
 
 
 def _at(report: Whereabouts) -> str:

@@ -328,7 +328,7 @@ class IncidentLog:
                 oldest = next(iter(self._whereabouts))
                 for whereabouts in self._whereabouts.pop(oldest):
                     self._told_by.pop((oldest, whereabouts), None)
-            # The text is about all ranks. With thousands of them, it is not made again for each report.
+            # The analysis covers all ranks. With thousands of them, it is not repeated for each report.
             due = len(known) < EXPLAIN_INTERVAL or len(known) % EXPLAIN_INTERVAL == 0
             return due and self._explain(report.ended_iteration)
         for position in range(len(self.incidents) - 1, -1, -1):
@@ -392,10 +392,9 @@ class IncidentLog:
         self.unstored_timelines += 1
 
     def _explain(self, iteration: int) -> bool:
-        """Writes into the cause of a hang which ranks were waited for. False if there is no such incident.
+        """Adds to the failure of a hang which ranks were waited for. False if there is no such incident.
 
         If the whole job hangs, the failure then names a rank that is waited for, and not the one that reported it.
-        The text follows the first line of the cause, because release 0.1.0 can't read a record with a new field.
         """
         known = self._whereabouts.get(iteration, {})
         for position in self._latest() if known else ():
@@ -405,15 +404,15 @@ class IncidentLog:
             ended = [failure for failure in incident.failures if failure.iteration == iteration]
             hangs = [failure for failure in ended if failure.cause.kind in ("hang", "stuck")]
             if hangs:
-                # Only the first hang gets the text: a rank that can't be interrupted is reported again, as lost.
                 awaited = blocking_ranks(known.values())
-                texts = {hangs[0].incarnation: explain_hang(known, awaited)}
                 failures = [
-                    self._blamed(_with_text(failure, texts.get(failure.incarnation, [])), awaited)
-                    if failure in hangs
-                    else failure
+                    replace(self._blamed(failure, awaited), awaited=(), places=()) if failure in hangs else failure
                     for failure in incident.failures
                 ]
+                # Only the first hang gets the places: a rank that can't be interrupted is reported again, as lost.
+                first = incident.failures.index(hangs[0])
+                places = explain_hang(known, awaited)
+                failures[first] = replace(failures[first], awaited=tuple(sorted(awaited)), places=places)
                 self._change(position, replace(incident, failures=failures))
                 return True
         return False
@@ -479,23 +478,12 @@ class IncidentLog:
         return replace(failure, cause=exit_cause(report.status, report.log_tail, oom_kill=report.oom_kill))
 
 
-def _with_text(failure: Failure, lines: list[str]) -> Failure:
-    """The failure with these lines after the first line of its cause."""
-    return replace(failure, cause=replace(failure.cause, text="\n".join([_first_line(failure), *lines])))
-
-
 def _way(failure: Failure) -> tuple[int, str, str]:
     """Returns a signature for recognizing repeated faults. For a job-wide hang, it uses the location of the hang."""
-    lines = failure.cause.text.splitlines()
-    return (
-        failure.rank,
-        failure.kind,
-        lines[1] if hangs_with_its_job(failure) and len(lines) > 1 else _NUMBERS.sub("", _first_line(failure)),
-    )
-
-
-def _first_line(failure: Failure) -> str:
-    return failure.cause.text.partition("\n")[0]
+    if hangs_with_its_job(failure) and failure.places:
+        return failure.rank, failure.kind, failure.places[0].text
+    first_line = failure.cause.text.partition("\n")[0]
+    return failure.rank, failure.kind, _NUMBERS.sub("", first_line)
 
 
 def _bound(reports: OrderedDict[str, Any], most: int) -> None:

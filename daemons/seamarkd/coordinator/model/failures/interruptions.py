@@ -63,11 +63,9 @@ def causes_in_process(now: float, job: Job) -> list[Failure]:
 
 
 def of_whole_job(now: float, job: Job, sentence: str) -> Failure:
-    """Builds the ``Failure`` for a restart that no rank caused.
-
-    It uses the kind ``joined``, which earlier releases know and for which they print only the text.
-    """
-    cause, incarnation = Cause(kind="joined", text=sentence), f"restart {job.incidents.count + 1}"
+    """Builds the ``Failure`` for a restart that no rank caused."""
+    cause = Cause(kind="restart", text=sentence)
+    incarnation = f"restart {job.incidents.count + 1}"
     return Failure("faulted", job.spec.name, incarnation, -1, "", job.iteration, cause, -1.0, now, now, COORDINATOR)
 
 

@@ -25,8 +25,6 @@ To add a policy:
 2. Add its function here, and its table to ``test_policy.py``. mypy fails until ``decide`` has its case.
 3. Look at the other places that compare a policy. Only under replace do agents replace workers on their own
    (``_may_replace``), and does the lighthouse wait for another node (``replaces_nodes``).
-4. Earlier releases don't know the name. Let ``follower.py`` refuse it for their coordinators, and keep such a job off
-   their agents: ``placement.py`` does not look at releases. ``test_mixed_versions.py`` needs an exception for it.
 """
 
 from __future__ import annotations

@@ -19,10 +19,11 @@ from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.shell import shell_command
 from seamark._base.shortening import RUN_WITH
 from seamark._protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
-from seamarkd.common.last_lines import LESS_MEMORY
+from seamarkd.common.worker_exits import code_of_exception
 from seamarkd.coordinator.model.failures.script_errors import comes_again
 from seamarkd.coordinator.model.training.saves import GOES_ON
 
+LESS_MEMORY = "to need less GPU memory, halve the batch size and double the gradient accumulation"
 KEPT = 16
 _DETAILS = re.compile(r"0x[0-9a-f]+|\d+|'[^']*'")
 """Matches addresses, numbers and quoted names, which differ between the ranks and the steps that have one error."""
@@ -64,7 +65,8 @@ class RestoreErrors(Struct, frozen=True):
         if _NO_GPU_MEMORY.search(report.exception):
             return replace(self, out_of_memory=(report, generation))
         error = _without_details(report)
-        is_lasting = comes_again(Cause(kind="exception", text=report.exception), ())
+        cause = Cause(kind="exception", text=report.exception, code=code_of_exception(report.exception))
+        is_lasting = comes_again(cause, ())
         if error in self.ordinary or not is_lasting or _NO_ROOM.search(report.exception):
             return self
         recent = {_without_details(one.first): one for one in self.suspicions if one.generation >= generation - 1}

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause
-from seamarkd.common.detectors import code_of, is_bad_step
+from seamarkd.common.detectors import is_bad_step
 from seamarkd.common.hardware_signs import sign_in_cause
 
 _MAY_PASS = re.compile(
@@ -17,7 +17,7 @@ _MAY_PASS = re.compile(
 
 def is_script_error(cause: Cause) -> bool:
     """Whether this is an exception, in a wrapped function or at the end of a process, that points at no hardware."""
-    is_raised = cause.kind == "exception" or (cause.kind == "exit" and code_of(cause) in cause_codes.OF_EXCEPTIONS)
+    is_raised = cause.kind == "exception" or (cause.kind == "exit" and cause.code in cause_codes.OF_EXCEPTIONS)
     return is_raised and not sign_in_cause(Cause(kind="exception", text=cause.text))
 
 

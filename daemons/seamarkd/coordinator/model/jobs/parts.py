@@ -7,9 +7,9 @@ from typing import Literal
 
 from msgspec import Struct, field
 
+from seamark._protocol import messages
 from seamark._protocol.messages import DatasetStatus, Failure, Note, Slot, StepLoss, StoreAddress, StoreLost
 from seamarkd.common.effects import Send
-from seamarkd.common.last_lines import SUBMITTED
 from seamarkd.coordinator.model.failures.drill import Drill
 from seamarkd.coordinator.model.failures.outages import Outage
 from seamarkd.coordinator.model.failures.restart_limits import Progress, RestartBudget
@@ -23,6 +23,17 @@ State = Literal[
 ]
 NOT_ENDED = -1.0
 """``Ending.at`` of a job that has not ended. A job that ended before the host booted has another negative time."""
+ROUTINE_SENTENCES = {
+    messages.IS_SUBMITTED: "waits for nodes",
+    messages.IS_PREPARING: "starts the fork servers and the TCPStore",
+    messages.IS_IMPORTING: "starts the fork servers (they import torch) and the TCPStore",
+    messages.IS_STARTING: "starts the workers",
+    messages.IS_RUNNING: "runs",
+    messages.IS_UNHEARD: "waits to hear from its nodes",
+    messages.HAS_COMPLETED: "all ranks completed",
+    messages.IS_STOPPING: "stops the workers",
+}
+"""The sentences of the activities that need no details."""
 
 
 class Origin(Struct):
@@ -35,7 +46,7 @@ class Origin(Struct):
     submitter: str = ""
     """The login name reported by the command that submitted the job."""
     began_at: float = -1.0
-    """Unix time of the submission; -1 for a job of an older release."""
+    """Unix time of the submission; -1 if it is not known."""
     commands: dict[str, str] = field(default_factory=dict)
     """By submission id: the host of a command, if the job's command is started on each host (``user_requests.py``)."""
 
@@ -43,11 +54,10 @@ class Origin(Struct):
 class Texts(Struct):
     """What a job tells its user while it is active."""
 
-    sentence: str = SUBMITTED
-    is_queued: bool = False
-    """Whether a pending job waits only for the slots of other jobs."""
-    waiting_reason: str = ""
-    """The lighthouse's reason why the ranks wait for a quorum, if ``sentence`` shows it."""
+    activity: str = messages.IS_SUBMITTED
+    """What the job does, as a code of ``decisions.py``. Decisions read this, and never ``sentence``."""
+    sentence: str = ROUTINE_SENTENCES[messages.IS_SUBMITTED]
+    """The same for the user. Set both with `begin` or `say`."""
     notice: str = ""
     firewall_notice: str = ""
     """The latest ``notice`` about a firewall, which is withdrawn when the nodes reach each other."""
@@ -57,6 +67,15 @@ class Texts(Struct):
     """Warnings and other notes about the job for the user; see ``notes.py``."""
     coded_notes: list[Note] = field(default_factory=list)
     """The entries of ``notes`` that have a code or suggest options."""
+
+    def begin(self, activity: str) -> None:
+        """Sets one of the activities of ``ROUTINE_SENTENCES``."""
+        self.say(ROUTINE_SENTENCES[activity], activity)
+
+    def say(self, sentence: str, activity: str = messages.IS_OTHERWISE_BUSY) -> None:
+        """Sets what the job does, in words and as a code."""
+        self.sentence = sentence
+        self.activity = activity
 
 
 class Ending(Struct):

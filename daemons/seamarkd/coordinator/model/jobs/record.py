@@ -9,16 +9,24 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark._protocol.messages import DatasetStatus, Failure, Incident, JobSpec, Note, Slot, StepLoss, StoreAddress
-from seamarkd.common import older_releases
+from seamark._protocol.messages import (
+    OTHER_END,
+    DatasetStatus,
+    Failure,
+    Incident,
+    JobSpec,
+    Note,
+    Slot,
+    StepLoss,
+    StoreAddress,
+)
 from seamarkd.common.host_clock import HostClock
-from seamarkd.common.jobs import ENDED, FAILED_STATES
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.failures.drill import Drill
 from seamarkd.coordinator.model.failures.incidents import IncidentLog
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
 from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors
 from seamarkd.coordinator.model.jobs.job import Job, submitted
-from seamarkd.coordinator.model.jobs.notes import is_special
 from seamarkd.coordinator.model.jobs.parts import NOT_ENDED, State
 from seamarkd.coordinator.model.training.checks import JobChecks
 from seamarkd.coordinator.model.training.saves import Disks, Trainings
@@ -93,7 +101,7 @@ PLACES = {
     "losses": "steps.losses",
     "suspected_nodes": "network.suspected_nodes",
 }
-"""Where ``Job`` has each field that ``JobRecord`` stores unchanged. The record is flat, as all releases wrote it."""
+"""Where ``Job`` has each field that ``JobRecord`` stores unchanged."""
 _STORED_NAMES = {
     "former_nodes": "left",
     "last_event": "heard",
@@ -152,7 +160,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     unconfirmed: bool = False
     """The record is from a copy, and may be older than the job's last start or end: the nodes have to be asked."""
     clock: HostClock | None = None
-    """The clock of ``submitted_at``, ``ended_at`` and ``spent``. Records of earlier releases don't have it."""
+    """The clock of ``submitted_at``, ``ended_at`` and ``spent``; None if it is not known."""
     submitter: str = ""
     began_at: float = -1.0
     placed_at: float = -1.0
@@ -181,11 +189,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     end_options: tuple[str, ...] = ()
     outcomes: dict[str, int] = {}
     """The number of all incidents by their outcome."""
-    incident_outcomes: dict[int, str] = {}
-    """By number: the outcome of each incident that is kept; see ``older_releases.as_stored``."""
     failed_shard_lines: list[str] = []
-    has_codes: bool = False
-    """False in a record of a release up to 0.6.0, which has only texts."""
     firewall_notice: str = ""
     has_ended_unseen: bool = False
 
@@ -201,9 +205,7 @@ def record(job: Job) -> JobRecord:
     """The job's present state for the database."""
     kept = {name: _copy(getattr(part, name_there)) for name, part, name_there in _stored_fields(job)}
     spent = job.restart.budget.spent.copy()
-    outcomes = dict(job.incidents.outcomes)
-    by_number = {incident.number: incident.outcome for incident in job.incidents.incidents}
-    return JobRecord(**kept, spent=spent, outcomes=outcomes, incident_outcomes=by_number, has_codes=True)
+    return JobRecord(**kept, spent=spent, outcomes=dict(job.incidents.outcomes))
 
 
 def _copy(value: Any) -> Any:
@@ -239,26 +241,11 @@ def restored(now: float, record: JobRecord, incidents: list[Incident]) -> Job:
         job.origin.submitted_at = job.ending.at - (record.ended_at - record.submitted_at)
     job.restart.budget = RestartBudget(record.spec.max_restarts, (min(at, now) for at in record.spent))
     job.restart.generation_started_at = now
-    known = older_releases.with_outcomes(incidents, has_failed=record.state in FAILED_STATES)
-    job.incidents = IncidentLog(known, record.outcomes)
-    job.texts.sentence = record.result
-    if not record.has_codes:
-        _find_codes(job)
-    if record.result and not record.end_code:
-        ending = older_releases.coded_result(record.state if record.state in ENDED else record.outcome, record.result)
-        job.ending.code = ending.code
-        job.ending.options = ending.options
+    job.incidents = IncidentLog(list(incidents), record.outcomes)
+    job.texts.say(record.result)
     if job.state == "PENDING" and job.generation >= 0:
         job.places.queued_since = now  # it has run, and the record does not say until when
     return job
-
-
-def _find_codes(job: Job) -> None:
-    """Completes a job that a release up to 0.6.0 has stored."""
-    texts = job.texts
-    texts.coded_notes = [note for note in map(older_releases.coded_note, texts.notes) if is_special(note)]
-    texts.firewall_notice = texts.notice if older_releases.is_about_firewall(texts.notice) else ""
-    job.ending.has_ended_unseen = older_releases.has_ended_unseen(job.ending.result)
 
 
 def without_environment(spec: JobSpec) -> JobSpec:
@@ -283,4 +270,4 @@ def over(record: JobRecord, now: float) -> JobRecord:
     """The record of a standalone job whose coordinator does not run: if the job had not ended, it has failed."""
     if record.state in ENDED:
         return record
-    return replace(record, state="FAILED", result=KILLED, ended_at=now)
+    return replace(record, state="FAILED", result=KILLED, end_code=OTHER_END, ended_at=now)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from seamark._base.environment import COMMAND
 from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
-    IS_QUEUED,
+    IS_RUNNING,
     IS_SAVING,
     IS_STALLED,
     JobStatus,
@@ -16,7 +16,6 @@ from seamark._protocol.messages import (
     SavingStep,
 )
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.last_lines import NO_PROGRESS, ROUTINE, RUNS, SAVES, for_older_commands
 from seamarkd.coordinator.model.failures.restore_errors import with_cures, with_smaller_batch
 from seamarkd.coordinator.model.jobs.job import Job, dataset_status
 from seamarkd.coordinator.model.jobs.parts import NOT_ENDED
@@ -38,10 +37,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
     alive = [process for process in job.processes.values() if process.alive]
     ended = job.state in ENDED and job.data.copying_since < 0
     until = now if job.ending.at == NOT_ENDED else job.ending.at
-    # The commands of earlier releases know no verdicts, and show a difference as a note.
-    notes = [*job.texts.notes, *([difference.verdict.text] if (difference := job.checks.difference) else [])]
     activity = _activity(job, now)
-    closing = _last_lines(job) if ended else []
     return JobStatus(
         request=request,
         job=job.spec.name,
@@ -55,16 +51,14 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         step=highest_step(job),
         pids={member: process.pid for member, process in job.processes.items() if process.alive},
         sentence=activity.text,
-        # The commands of earlier releases know no notes, and get the latest one here.
-        notice="; ".join(filter(None, (job.texts.notice, job.texts.shared_gpus))) or "".join(notes[-1:]),
+        notice="; ".join(filter(None, (job.texts.notice, job.texts.shared_gpus))),
         result=job.ending.result if ended else "",
         log_tail=job.ending.log_tail if ended else [],
         incidents=job.incidents.count,
         running_for=max(0.0, until - job.origin.submitted_at),
         datasets=job.data.datasets if job.state in ENDED else dataset_status(job),
-        notes=notes,
+        notes=job.texts.notes.copy(),
         unsaved=unsaved(job.saves.disks),
-        saved=for_older_commands(closing),
         tracked=job.script.tracked,
         protection=protection(job, now),
         slowness=job.pace.slowness if job.state == "RUNNING" else None,
@@ -82,7 +76,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         inherited=job.incidents.inherited,
         end_code=job.ending.code if ended else "",
         end_options=job.ending.options if ended else (),
-        last_lines=closing,
+        last_lines=_last_lines(job) if ended else [],
     )
 
 
@@ -134,25 +128,23 @@ def _activity(job: Job, now: float) -> Note:
     if job.data.copying_since >= 0:
         return Note(f"copies its records to {job.data.books}", IS_OTHERWISE_BUSY)
     if checkpoint := _emergency_checkpoint(job):
-        return Note(f"{SAVES} {checkpoint.step} to {checkpoint.directory}", IS_SAVING)
-    if job.state == "PENDING" and job.texts.is_queued:
-        return Note(job.texts.sentence, IS_QUEUED)
+        return Note(f"saves step {checkpoint.step} to {checkpoint.directory}", IS_SAVING)
     if job.state == "RUNNING" and (trouble := _lack_of_progress(job, now)):
         return trouble
-    return Note(job.texts.sentence, ROUTINE.get(job.texts.sentence, IS_OTHERWISE_BUSY))
+    return Note(job.texts.sentence, job.texts.activity)
 
 
 def _lack_of_progress(job: Job, now: float) -> Note | None:
-    detail = "" if job.texts.sentence == RUNS else f": {job.texts.sentence}"
+    detail = "" if job.texts.activity == IS_RUNNING else f": {job.texts.sentence}"
     # Some ranks may wait while others still work.
     waits = now - max(job.quorum.waiting_since, job.steps.last_at) if job.quorum.waiting_since >= 0 else 0.0
     if waits >= WAITING_LONG:
-        return Note(f"{NO_PROGRESS}: its ranks have waited for {waits:.0f} s{detail}", IS_STALLED)
+        return Note(f"makes no progress: its ranks have waited for {waits:.0f} s{detail}", IS_STALLED)
     since = max(job.steps.last_at, now - FRUITLESS_WINDOW)
     restarts = [fault.at for fault in job.restart.progress.faults if fault.at >= since]
     if sum(now - at >= STEP_REPORTED for at in restarts) < FRUITLESS_SHOWN:
         return None
     if job.steps.last_at > 0.0:
-        return Note(f"{NO_PROGRESS}: {len(restarts)} restarts without a step{detail}", IS_STALLED)
+        return Note(f"makes no progress: {len(restarts)} restarts without a step{detail}", IS_STALLED)
     unknown = "its steps are not known, because it has not called ping()"
     return Note(f"{len(restarts)} restarts; {unknown}{detail}", IS_OTHERWISE_BUSY)

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from seamark._protocol.messages import ALL_RESTARTED, OVERTAKEN, RANKS, UNDECIDED, Cause, Failure, Incident, RunHistory
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN
-from seamarkd.common.older_releases import with_outcomes
 from seamarkd.coordinator.model.failures.incidents import KEPT, IncidentLog
 from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.coordinator.model.training.checks import JobChecks
@@ -26,7 +25,7 @@ def inherit(job: Job, history: RunHistory, master: str, unix_offset: float) -> b
     Returns:
         Whether the job has changed.
     """
-    incidents = [_closed(incident) for incident in with_outcomes(history.incidents)]
+    incidents = [_closed(incident) for incident in history.incidents]
     dates = dict(history.dates)
     outcomes = Counter(history.outcomes)
     outcomes[OVERTAKEN] += max(0, history.count - outcomes.total())

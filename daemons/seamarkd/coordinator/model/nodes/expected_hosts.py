@@ -9,7 +9,6 @@ from msgspec import Struct
 from seamark._base.job_settings import MASTER_SIGTERM
 from seamark._base.shortening import listed
 from seamark._protocol.messages import JobSpec
-from seamarkd.common.last_lines import TOO_FEW_HOSTS
 from seamarkd.config.rendezvous import Rendezvous, node_name
 
 LONGEST_NAME = 200
@@ -48,8 +47,8 @@ class ExpectedHosts(Struct):
         if len(nodes) >= spec.min_nodes or waited < self._timeout(has_run):
             return ""
         return (
-            f"{TOO_FEW_HOSTS} within {self._timeout(has_run):g} s: {self._who(spec, nodes)}. Read the output of the "
-            "other hosts, or allow more time with --rdzv-conf join_timeout=SECONDS"
+            f"too few hosts have joined within {self._timeout(has_run):g} s: {self._who(spec, nodes)}. "
+            "Read the output of the other hosts, or allow more time with --rdzv-conf join_timeout=SECONDS"
         )
 
     def outlive_master(self, spec: JobSpec) -> bool:

@@ -24,7 +24,7 @@ LEAVING = frozenset({"draining", "drained"})
 DAY = 86_400.0
 DAYS_COUNTED = 7
 """Number of days, including today, over which faults are counted. Days start at midnight UTC."""
-NO_FAULTS = frozenset({"left", "discarded", "joined", "injected"})
+NO_FAULTS = frozenset({"left", "discarded", "joined", "restart", "injected"})
 """Kinds of causes that don't count as faults."""
 DRAIN_FOR_QUARANTINE = "it is in quarantine: "
 """The beginning of the reason for a drain that the coordinator has ordered."""

@@ -13,6 +13,7 @@ from seamark._protocol.messages import (
     NO_KNOWN_STEP,
     RESUME,
     RESUME_IF_LOADED,
+    SAVES_WORK_AGAIN,
     FoundStates,
     JobProgress,
     Note,
@@ -164,11 +165,14 @@ def unsaved(disks: Mapping[str, Disk]) -> str:
     return next((disk.failure for disk in reversed([*disks.values()]) if disk.failure), "")
 
 
-def outage_note(notes: list[str], before: str, report: SaveReport, now: str) -> str:
+def outage_note(coded_notes: list[Note], before: str, report: SaveReport, now: str) -> Note | None:
     """A note if saves have begun to fail, or work again; ``before`` and ``now`` are results of `unsaved`."""
-    if bool(before) == bool(now) or sum(note.startswith(RECOVERED) for note in notes) >= OUTAGES_NOTED:
-        return ""
-    return now or f"{RECOVERED}: step {report.step} is in {report.directory}"
+    outages = sum(note.code == SAVES_WORK_AGAIN for note in coded_notes)
+    if bool(before) == bool(now) or outages >= OUTAGES_NOTED:
+        return None
+    if now:
+        return Note(now)
+    return Note(f"{RECOVERED}: step {report.step} is in {report.directory}", SAVES_WORK_AGAIN)
 
 
 def newest_saved(disks: Mapping[str, Disk], checkpoint: int) -> Note:

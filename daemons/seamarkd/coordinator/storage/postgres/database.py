@@ -15,12 +15,13 @@ from pathlib import Path
 from seamarkd.config.directories import private
 from seamarkd.coordinator.model.jobs.record import JobRecord
 from seamarkd.coordinator.storage.backup_schedule import Backups
-from seamarkd.coordinator.storage.changes import Change
+from seamarkd.coordinator.storage.changes import Change, Put, Sql
 from seamarkd.coordinator.storage.database_file import connect_immutable
 from seamarkd.coordinator.storage.job_copies import JOB_TABLES, adoption_changes
+from seamarkd.coordinator.storage.migrations.tables import upgraded_rows
 from seamarkd.coordinator.storage.postgres.changes import Statement, insert, statements
 from seamarkd.coordinator.storage.postgres.connection import PostgresConnection
-from seamarkd.coordinator.storage.postgres.reader import PostgresReader
+from seamarkd.coordinator.storage.postgres.schema import GET_VERSION, SCHEMA_VERSION, SET_VERSION
 from seamarkd.coordinator.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -32,15 +33,15 @@ ROWS_AT_ONCE = 20_000
 STAGED = "seamark_staged_shards"
 
 
-class PostgresDatabase(PostgresReader, Store):
+class PostgresDatabase(Store):
     """The open database; see ``Store``.
 
     Args:
-        url: the database. Its tables are created if there are none.
+        url: the database. Its tables are created if there are none, and migrated if their schema is an earlier one.
         epoch: the coordinator's, as in the table ``leaders``. With another one there, nothing is written.
 
     Raises:
-        DatabaseFileError: the database can't be reached, or has tables of another program or a newer release.
+        DatabaseFileError: the database can't be reached, or has tables of another program or of a newer schema.
         LostLeadershipError: another head leads.
     """
 
@@ -51,10 +52,18 @@ class PostgresDatabase(PostgresReader, Store):
         self.epoch = epoch
         self._files: Path | None = None
         self._making_files = threading.Lock()
+        self._migrate()
         self._connection.write(
             [Statement("UPDATE seamark SET value = %s WHERE name = 'restored' AND value = 0", (epoch,))]
         )
         self._restored = self._connection.execute("SELECT value FROM seamark WHERE name = 'restored'").fetchone()
+
+    def _migrate(self) -> None:
+        """Migrates the records of an earlier schema, in one transaction that only the leader can commit."""
+        ((version,),) = self._connection.execute(GET_VERSION)
+        if version < SCHEMA_VERSION:
+            rows = upgraded_rows(self._connection.execute)
+            self._write([Put("jobs", rows.jobs), Put("incidents", rows.incidents), Sql(SET_VERSION)])
 
     @property
     def was_restored(self) -> bool:

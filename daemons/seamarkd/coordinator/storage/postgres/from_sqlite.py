@@ -11,20 +11,17 @@ from typing import Any
 
 import psycopg
 
-from seamarkd.common.json_records import to_json
-from seamarkd.coordinator.storage.environment_cleanup import used_by_first_release, without_old_environment
 from seamarkd.coordinator.storage.head_restore import Restored, prepare_copy
 from seamarkd.coordinator.storage.postgres.changes import storable
 from seamarkd.coordinator.storage.postgres.connection import connect, place_of, run
-from seamarkd.coordinator.storage.postgres.schema import prepare
-from seamarkd.coordinator.storage.reader import DatabaseReader
+from seamarkd.coordinator.storage.postgres.schema import SET_VERSION, prepare
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import HIGHEST, epoch_of_new_head, last_epoch
 from seamarkd.runtime.leadership import TABLES
 from seamarkd.runtime.postgres import Connection, reason
 
 ROLES = ("coordinator", "lighthouse")
-UNCHANGED = ("incidents", "datasets", "shards", "replies", "decisions")
+COPIED = ("jobs", "incidents", "datasets", "shards", "replies", "decisions", "nodes", "time_accounts")
 """Tables that have the same rows in both databases."""
 SETTINGS = "SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL standard_conforming_strings = on"
 """Settings for the import. Without ``standard_conforming_strings``, psycopg's COPY would store bytes escaped."""
@@ -76,16 +73,11 @@ def _refuse_used(connection: Connection, place: str) -> None:
 
 
 def _copy(connection: Connection, file: sqlite3.Connection) -> None:
-    reader = DatabaseReader(file)
-    _add(connection, "jobs", ((job.spec.name, to_json(without_old_environment(job))) for job in reader.each_job()))
-    for table in UNCHANGED:
+    run(connection, "DELETE FROM nodes; DELETE FROM time_accounts")
+    for table in COPIED:
         _add(connection, table, file.execute(f"SELECT * FROM {table}"))
-    run(connection, "DELETE FROM nodes")
-    if not used_by_first_release(file):
-        _add(connection, "nodes", ((name, to_json(record)) for name, record in reader.nodes().items()))
-    run(connection, "DELETE FROM time_accounts")
-    if reader.has_table("time_accounts"):
-        _add(connection, "time_accounts", file.execute("SELECT name, record FROM time_accounts"))
+    # An empty database may have an earlier schema, but ``prepare_copy`` has migrated these rows.
+    run(connection, SET_VERSION)
     # The first coordinator replaces the 0 by its epoch.
     run(connection, "INSERT INTO seamark VALUES ('restored', 0) ON CONFLICT (name) DO UPDATE SET value = 0")
 

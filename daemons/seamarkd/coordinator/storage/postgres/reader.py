@@ -8,23 +8,26 @@ from typing import Any
 
 import psycopg
 
+from seamarkd.coordinator.model.failures.incidents import KEPT
+from seamarkd.coordinator.storage.migrations.tables import upgraded_rows
 from seamarkd.coordinator.storage.postgres.connection import Rows, connect, place_of, query
+from seamarkd.coordinator.storage.postgres.schema import GET_VERSION, SCHEMA_VERSION
 from seamarkd.coordinator.storage.reader import DatabaseReader
-from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
+from seamarkd.coordinator.storage.schema import refuse_newer
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.postgres import Connection, reason
 
 
-class PostgresReader(DatabaseReader):
-    """A ``DatabaseReader`` for PostgreSQL. It overrides the two methods that query SQLite's catalogue."""
+class _MigratingReader(DatabaseReader):
+    """Reads the jobs of a database that no coordinator of this release has migrated yet."""
 
-    def version(self) -> int:
-        """The version of the SQLite tables that have the same columns."""
-        return SCHEMA_VERSION
+    def _job_record(self, name: str) -> bytes | None:
+        rows = upgraded_rows(self._connection.execute, name)
+        return dict(rows.jobs).get(name)
 
-    def has_table(self, table: str) -> bool:
-        """Always true, because a coordinator creates all tables when it connects."""
-        return True
+    def _incident_rows(self, job: str) -> list[tuple[bytes]]:
+        rows = upgraded_rows(self._connection.execute, job)
+        return [(record,) for _, _, record in rows.incidents[-KEPT:]]
 
 
 class _Reading:
@@ -43,12 +46,15 @@ def open_postgres(url: str) -> Iterator[DatabaseReader]:
     """Opens the database of ``coordinator.database``.
 
     Raises:
-        DatabaseFileError: it can't be reached, or no coordinator has ever used it.
+        DatabaseFileError: it can't be reached, has a newer schema, or no coordinator has ever used it.
     """
     place = place_of(url)
     try:
         with closing(connect(url)) as connection:
-            yield PostgresReader(_Reading(connection))
+            reading = _Reading(connection)
+            ((version,),) = reading.execute(GET_VERSION)
+            refuse_newer(place, version, SCHEMA_VERSION)
+            yield DatabaseReader(reading) if version == SCHEMA_VERSION else _MigratingReader(reading)
     except psycopg.errors.UndefinedTable:
         raise DatabaseFileError(f"{place} has no jobs: no coordinator has used it") from None
     except psycopg.Error as error:

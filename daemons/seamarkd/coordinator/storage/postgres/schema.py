@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from seamarkd.coordinator.storage.schema import refuse_newer
 from seamarkd.errors import DatabaseFileError
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
+GET_VERSION = "SELECT value FROM seamark WHERE name = 'schema'"
+SET_VERSION = f"UPDATE seamark SET value = {SCHEMA_VERSION} WHERE name = 'schema'"
 OTHER_LEADER = "SM001"
 """The error code of a change by a coordinator that does not lead any more."""
 OLD_CONNECTION = "SM002"
@@ -48,7 +51,7 @@ _FOUND = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schem
 
 
 def prepare(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> None:
-    """Creates the tables if there are none.
+    """Creates the tables that are missing. Only the leading coordinator migrates their records.
 
     Args:
         run: runs statements as one transaction, and returns the rows of the last one.
@@ -68,16 +71,12 @@ def own_tables(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> li
     """Returns the names of the coordinator's tables that exist. See ``prepare`` for the arguments.
 
     Raises:
-        DatabaseFileError: the tables are another program's, or a newer release's.
+        DatabaseFileError: the tables are another program's, or have a newer schema.
     """
     found = [name for (name,) in run(_FOUND, (list(OURS),))]
     if "seamark" in found:
-        ((version,),) = run("SELECT value FROM seamark WHERE name = 'schema'", ()) or [(0,)]
-        if version > SCHEMA_VERSION:
-            raise DatabaseFileError(
-                f"{place} has schema version {version}, this Seamark writes {SCHEMA_VERSION}: "
-                "start the Seamark that wrote it"
-            )
+        ((version,),) = run(GET_VERSION, ()) or [(0,)]
+        refuse_newer(place, version, SCHEMA_VERSION)
     elif found:
         raise DatabaseFileError(
             f"{place} has a table {found[0]} that is not Seamark's: name another database in coordinator.database, or "
