@@ -325,7 +325,7 @@ class Standalone(EmbeddedDaemons):
                 )
             await asyncio.sleep(POLL)
         # Workers whose fork server was killed, too.
-        await asyncio.to_thread(leftovers.stop, 0.0)
+        await asyncio.to_thread(leftovers.kill)
 
 
 def _has_written(path: Path, text: str) -> bool:

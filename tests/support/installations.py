@@ -37,7 +37,7 @@ def pip_wheel(source: Path, directory: Path) -> Path:
 
 
 def changed_wheel(wheel: Path, directory: Path) -> Path:
-    """A later release, in which each module has the name ``CHANGED``."""
+    """Another build, in which each module has the name ``CHANGED``."""
     with zipfile.ZipFile(wheel) as before, zipfile.ZipFile(directory / wheel.name, "w") as after:
         for file in before.infolist():
             after.writestr(file, before.read(file) + (b"\nCHANGED = True\n" if file.filename.endswith(".py") else b""))

@@ -9,13 +9,10 @@ import psutil
 import torch
 
 from support.checkout import PROGRAMS
-from support.installations import Installation, changed_wheel
-from support.released import released_wheel
 from support.standalone import Run, wait_for
-from support.suite import Suite, suite
+from support.suite import Suite
 
 SCRIPT = PROGRAMS / "train_through_upgrade.py"
-RESTARTED = "all ranks restart with new processes on the Seamark that is installed now"
 TWO_RANKS = ("--nproc-per-node", "2")
 
 
@@ -33,8 +30,8 @@ def given(home: Path, kind: str) -> dict[str, object]:
     return {"name": home.name, "script": SCRIPT, "arguments": (kind, str(home / "out"))}
 
 
-def start(stack: ExitStack, made: Suite, home: Path, kind: str, *options: str, quiet: bool = True) -> Run:
-    return stack.enter_context(closing(made.run(home, *options, quiet=quiet, **given(home, kind))))
+def start(stack: ExitStack, made: Suite, home: Path, kind: str, *options: str) -> Run:
+    return stack.enter_context(closing(made.run(home, *options, quiet=True, **given(home, kind))))
 
 
 def lives(pid: int) -> bool:
@@ -75,41 +72,10 @@ def restart_daemons(made: Suite) -> None:
         made.command("restart", role)
 
 
-def finish(run: Run, *, changed: bool = False) -> None:
-    """The job saves its last step, and ends with the right bits and with the modules of one release."""
+def finish(run: Run) -> None:
+    """The job saves its last step, and ends with the right bits and with the modules that it began with."""
     go_on(run, 25)
     assert run.finish() == 0, run.text() + run.logs()
     assert (run.out / "saved/step_00000040.done").exists()
     for rank in range(2):
-        assert run.latest(rank, "done", weights=right_weights(), changed=[changed]), run.reports(rank)
-
-
-def check_tracked_jobs(release: str, wheel: Path, tmp_path: Path, stack: ExitStack) -> None:
-    """Jobs of a release keep their code and their step through an upgrade, until they move to another node."""
-    installation = Installation(tmp_path / "v", released_wheel(release))
-    made = stack.enter_context(suite(tmp_path / "s", agents=3, slots=3, prefix=installation.prefix))
-    staying = start(stack, made, tmp_path / "staying", "tracked", *TWO_RANKS)
-    moving = start(stack, made, tmp_path / "moving", "tracked", "--nnodes", "2")
-    before = {run: paused(run, 15) for run in (staying, moving)}
-
-    installation.install(changed_wheel(wheel, tmp_path))
-    restart_daemons(made)
-    for run in before:
-        go_on(run, 15)
-        assert paused(run, 25) == before[run]
-
-    kill_rank_0(staying)
-    wait_for("the other rank to end", lambda: not lives(before[staying][1]))
-    assert set(paused(staying, 25)).isdisjoint(before[staying])
-    finish(staying)
-    assert RESTARTED not in staying.text()
-
-    node = made.status()["coordinator"]["members"]["moving"][1]["node"]
-    made.command("drain", node, "--reason", "a drill")
-    # On a busy machine, the job trains for up to two minutes while the other node imports its modules.
-    wait_for("the reason", lambda: "Seamark code than this job started with" in moving.text(), 240.0)
-    finish(moving, changed=True)
-
-    for run in before:
-        began = [report["number"] for report in run.reports(0) if report["event"] == "began"]
-        assert len(began) <= len(set(began)) + 2, "only the interrupted step and the one before it may be repeated"
+        assert run.latest(rank, "done", weights=right_weights(), changed=[False]), run.reports(rank)

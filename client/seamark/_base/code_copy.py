@@ -8,7 +8,6 @@ monitors make the copy, so this module needs only the standard library.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import importlib.machinery
 import importlib.util
 import os
@@ -47,12 +46,6 @@ class CodeCopy:
             for place, directory in {**directories, **more}.items()
             for path in _files_in(directory)
         }
-        digest = hashlib.blake2b(digest_size=8)
-        for name in sorted(self._files):
-            if name.startswith(f"{LIBRARY}/seamark/") and name.endswith(".py"):
-                digest.update(os.fsencode(name) + self._files[name].content)
-        self.digest = digest.hexdigest()
-        """A digest of the client library's sources, for comparing installations."""
 
     def write(self, directory: str) -> None:
         """Write the copy, unless the directory exists. It appears complete or not at all.

@@ -341,7 +341,7 @@ def _read_gpu(nvml: Any, number: int, names: Sequence[str] | None) -> Gpu:
             return Gpu(name, uuids=uuids)
         read(lambda: nvml.nvmlDeviceGetMemoryInfo(handle), None)
         action = read(lambda: _field(nvml, handle, nvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION), None)
-        # Older drivers don't say whether an error was contained.
+        # Some drivers don't say whether an error was contained.
         is_contained = action is not None and _if_known(lambda: _contains_errors(nvml, handle))
         links, is_switched = (None, False) if is_divided else _links(nvml, handle)
         return Gpu(

@@ -36,7 +36,7 @@ from seamarkd.agent.host.availability import Availability
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.log_limits import LogLimits, LogWatch
 from seamarkd.agent.host.log_spool import LogSpools
-from seamarkd.agent.host.state_directory import JobRecords, remove_snapshots_of_killed_runs
+from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import (
     AnswerLogs,
@@ -185,7 +185,7 @@ class AgentShell:
         self._recovery = Recovery(parts, keepers, exits, self._workers, self._stores)
         self._progress = ProgressReader(parts, sockets.send_to_coordinator)
         sockets.on_join = self._progress.report_fault
-        sockets.on_coordinator += [self._code.heard, self._progress.heard]
+        sockets.on_coordinator += [self._code.on_coordinator_message, self._progress.heard]
 
     async def start(self) -> None:
         """Recovers the jobs of an earlier run of this agent, and introduces itself to the other daemons.
@@ -234,8 +234,6 @@ class AgentShell:
         stopping = [self._stopper.end_job(name, running, grace) for name, running in list(self._jobs.items())]
         await asyncio.gather(*stopping)
         self._jobs.remove_records()
-        # The ranks of a run that was killed shortly before this one began may have saved once more.
-        remove_snapshots_of_killed_runs()
         self.close()
 
     def close(self) -> None:

@@ -180,7 +180,7 @@ class Coordinator:
             StoreReady: self._store_ready,
             PrepareFailed: self._prepare_failed,
             WorkerRegistered: workers.registered,
-            JobCode: CodeReports(cluster, lifecycle).reported,
+            JobCode: CodeReports(cluster).reported,
             JobImports: nodes.spares.imports_told,
             JobProgress: lambda *report: [
                 *workers.progressed(*report),

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.standalone import SEAMARK, Standalone, descendants_of, standalone, wait_for
+from support.standalone import SEAMARK, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 
@@ -73,37 +71,3 @@ def test_the_books_tell_the_truth_and_the_name_is_free(tmp_path: Path, keeper_to
             assert again.finish() == 0, again.text() + again.logs()
             assert states(again) == ["DONE"] * SHARDS
             assert len(list(out.iterdir())) == 2
-
-
-SAVES = """
-import os, pathlib, sys, time
-
-memory = pathlib.Path(os.environ["SEAMARK_SNAPSHOT_DIR"])
-memory.mkdir(parents=True)
-(memory / "state").touch()
-pathlib.Path(sys.argv[1]).symlink_to(memory)
-time.sleep(float(sys.argv[2]))
-"""
-
-
-def test_the_next_run_of_any_name_frees_the_memory_of_a_killed_run_but_not_of_a_living_one(tmp_path: Path) -> None:
-    script = tmp_path / "script.py"
-    script.write_text(SAVES)
-
-    def run(name: str, seconds: str) -> AbstractContextManager[Standalone]:
-        arguments = (str(tmp_path / f"{name}.memory"), seconds)
-        return standalone(tmp_path / name, "--preload", "none", name=name, script=script, arguments=arguments)
-
-    def has_memory(name: str) -> bool:
-        return (tmp_path / f"{name}.memory/state").exists()
-
-    with run("a", "600") as killed, run("b", "600"):
-        wait_for("both states", lambda: has_memory("a") and has_memory("b"))
-        killed.process.kill()
-        killed.process.wait()
-        wait_for("its processes to end", lambda: not descendants_of(str(tmp_path / "a")))
-        shutil.rmtree(tmp_path / "a/run")  # as a cleaner of /tmp may do
-        with run("c", "0") as later:
-            assert later.finish() == 0, later.text()
-        assert [has_memory(name) for name in "abc"] == [False, True, False]
-        assert not (tmp_path / "a.memory").readlink().parent.exists()

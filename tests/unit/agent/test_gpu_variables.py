@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from seamark._protocol.messages import Slot
 from seamarkd.agent.actions.start_workers import environment
 from seamarkd.config.slots import AMD_VARIABLES, AgentGpus, agent_gpus
-from support.agent_bench import NOW, Bench, moved, roster, spec
+from support.agent_bench import roster, spec
 from support.cgroup_files import put
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
@@ -94,12 +94,3 @@ def test_a_rank_gets_gpu_variables_that_match_its_assignment_and_binding(
         told = replace(roster(), spec=replace(spec(), gpu_binding=binding, env=job), gpus=gpus)
         found = environment(told, Slot("job/1", 1, 1, "here", 0), "i", "a", Path("d"), agent)
         assert {name: found[name] for name in (*AMD_VARIABLES, ORDER) if name in found} == expected
-
-
-def test_an_agent_keeps_a_job_s_gpus_if_an_older_coordinator_takes_over() -> None:
-    agent = Bench().agent
-    agent.from_coordinator(NOW, replace(moved(1, "here", "here", "other"), gpus={"here": ["2", "3"]}))
-    agent.from_coordinator(NOW, moved(2, "here", "here", "another"))
-    known = agent.node.jobs["job"].roster
-    assert known is not None
-    assert (known.placement, known.gpus) == (2, {"here": ["2", "3"]})

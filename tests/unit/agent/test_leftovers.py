@@ -51,7 +51,6 @@ KEEPER = ["/usr/bin/python3", "/site/seamarkd/agent/keeper/__main__.py", "--sock
         ([*KEEPER, "--linger", "5.0", ""], "/run/x/keeper-1a"),
         ([*KEEPER[:3], "/run/xy/keeper-1a", *KEEPER[4:]], None),
         ([*KEEPER[:3], "/run/x/y/keeper-1a", *KEEPER[4:]], None),
-        ([*KEEPER[:4], "--job=job"], "/run/x/keeper-1a"),
         (KEEPER[:4], None),
         (["vim", *KEEPER[2:]], None),
         (["seamark-spare"], None),

@@ -79,7 +79,7 @@ def test_a_file_that_is_not_seamarks_or_lies_elsewhere_is_not_read(logs: Path, t
         assert piece(logs, rank=rank).problem == f"node n has no log of rank {rank}"
 
 
-def test_a_link_is_not_followed_in_a_directory_of_the_first_release(tmp_path: Path) -> None:
+def test_a_link_is_not_followed_in_a_directory_without_marks(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("a key")
     (tmp_path / "rank_0.log").symlink_to(tmp_path / "secret")
     os.mkfifo(tmp_path / "rank_1.log")

@@ -14,6 +14,7 @@ from seamarkd.agent.host.state_directory import JobRecord, JobRecords, StateDire
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.host_clock import boot_id
 from seamarkd.errors import StateError
+from support.file_size_limit import file_size_limit
 from support.job_specs import job_spec
 
 SPEC = job_spec("a/b")
@@ -38,15 +39,14 @@ def test_the_unfinished_file_of_a_killed_agent_is_removed(tmp_path: Path) -> Non
     assert list((tmp_path / "jobs").iterdir()) == []
 
 
-def test_on_a_full_disk_the_error_is_logged_and_the_old_record_stays(
+def test_after_a_failed_write_the_error_is_logged_and_the_old_record_stays(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     records = JobRecords(tmp_path / "jobs")
     records.write(RECORD)
-    (tmp_path / "jobs" / "a%2Fb.tmp").symlink_to("/dev/full")
-    with caplog.at_level(logging.ERROR):
+    with caplog.at_level(logging.ERROR), file_size_limit(10):
         records.write(JobRecord(Job("a/b", SPEC, allowance=2), "/run/keeper"))
-    assert f"[Errno {errno.ENOSPC}]" in caplog.text
+    assert f"[Errno {errno.EFBIG}]" in caplog.text
     assert records.read() == [RECORD]
 
 
@@ -87,7 +87,7 @@ def test_a_reboot_removes_the_records(directory: Path, tmp_path: Path) -> None:
     assert start_agent(directory, tmp_path, "first") == 2
     assert {"train.json", "draining"} <= names(directory)
     assert start_agent(directory, tmp_path, "second") == 3, "keepers obey the agent that was started last"
-    assert names(directory) == {"boot", "epoch", "lock", "mine.json"}
+    assert names(directory) == {"boot", "epoch", "lock", "mine.json", "release"}
 
 
 def test_a_node_that_changes_its_suite_keeps_its_records(directory: Path, tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_a_node_that_changes_its_suite_keeps_its_records(directory: Path, tmp_pa
     for epoch, (former, new) in enumerate(itertools.pairwise(heads), 2):
         keep_for(tmp_path, "gpu-01", former, new)
         found = state_directory_of(tmp_path, "gpu-01", new)
-        assert found == directory, "snapshots of the jobs are found by this path"
+        assert found == directory, "the jobs import their copy of Seamark by this path"
         assert start_agent(found, tmp_path, "boot") == epoch
         assert JobRecords(found / "jobs").read() == [RECORD]
 
@@ -111,18 +111,13 @@ def test_an_epoch_that_the_other_suite_knows_is_not_used_again(directory: Path, 
     assert start_agent(state_directory_of(tmp_path, "gpu-01", "tcp://other:29712"), tmp_path, "boot") > 5
 
 
-def test_files_of_release_0_1_0_are_taken_over(directory: Path, tmp_path: Path) -> None:
-    run = tmp_path / "agent-0"
-    (run / "jobs").mkdir(parents=True)
-    (run / "jobs" / "train.json").write_text("its job")
-    (run / "epoch").write_text("41\n")
-    (run / "draining").write_text("new driver")
-    assert start_agent(directory, run, "now") == 42
-    assert (directory / "jobs" / "train.json").read_text() == "its job"
-    assert (directory / "draining").read_text() == "new driver"
-    assert names(run) == {"epoch", "draining"}, "the job's environment is in one place"
-    (run / "epoch").write_text("7\n")
-    assert start_agent(directory, run, "now") == 43, "they are read once"
+def test_an_upgrade_removes_the_records_and_keeps_the_drain(directory: Path, tmp_path: Path) -> None:
+    start_agent(directory, tmp_path, "boot")
+    JobRecords(directory / "jobs").write(RECORD)
+    (directory / "draining").write_text("new driver")
+    (directory / "release").write_text("99.0.0")
+    assert start_agent(directory, tmp_path, "boot") == 2
+    assert names(directory) == {"boot", "draining", "epoch", "lock", "release"}
 
 
 def test_two_agents_never_share_a_directory(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,23 +150,3 @@ def test_a_restarted_container_has_another_boot_id(tmp_path: Path) -> None:
 
     assert host("a", 5) == "77-aa pid:[4026531836] 5"
     assert host("b", 5) != host("c", 9000)
-
-
-def test_memory_is_freed_only_if_its_name_proves_that_its_run_has_ended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    memory = tmp_path / "memory"
-    monkeypatch.setattr(state_directory, "SNAPSHOTS", memory)
-    living = JobRecords(tmp_path / "jobs", standalone=True).snapshots("job").parent.name
-    suite, namespace, pid, began = living.split("-")
-    ended, other_container = f"{suite}-{namespace}-{pid}-1{began}", f"{suite}-1{namespace}-{pid}-1{began}"
-    kept = {living, other_container, suite, "mine"}
-    for name in (*kept, ended):
-        (memory / name / "job").mkdir(parents=True)
-    (tmp_path / "link").symlink_to(memory)
-    with monkeypatch.context() as linked:
-        linked.setattr(state_directory, "SNAPSHOTS", tmp_path / "link")
-        state_directory.remove_snapshots_of_killed_runs()
-    assert (memory / ended).exists(), "another user may have made the link"
-    state_directory.remove_snapshots_of_killed_runs()
-    assert {path.name for path in memory.iterdir()} == kept

@@ -15,7 +15,6 @@ from seamark._protocol.messages.base import (
     Name,
     Part,
     Port,
-    Remark,
     SharedText,
     Short,
     Text,
@@ -209,37 +208,20 @@ class PrepareFailed(Message, frozen=True):
 
 
 class JobCode(Message, frozen=True):
-    """An agent tells the coordinator which code a job runs on its node; again after each ``Welcome``.
+    """An agent tells the coordinator which source files a job runs on its node; again after each ``Welcome``.
 
     Attributes:
-        running: the digest of the Seamark with which workers have started there; empty if none has.
-        asks: the digest of a Seamark with which a worker waits to start. The question is repeated until the answer
-            comes, or the order to stop.
-        not_copied: why the job has no copy of that Seamark.
         sources: by name, the first digest of each of the user's files that workers have loaded.
         changed: the files in ``sources`` that a later worker has loaded with different content.
     """
 
     type_id = 107
     direction = "agent -> coordinator"
-    answer = "CodeAccepted"
     job: Name
     node: Name
     generation: Count
-    running: Short = ""
-    asks: Short = ""
-    not_copied: Remark = ""
     sources: dict[str, Short] = {}
     changed: list[str] = []
-
-
-class CodeAccepted(Message, frozen=True):
-    """The coordinator lets an agent start workers of a job with the Seamark that has this digest."""
-
-    type_id = 108
-    direction = "coordinator -> agent"
-    job: Name
-    digest: Short
 
 
 class StopWorkers(Message, frozen=True):

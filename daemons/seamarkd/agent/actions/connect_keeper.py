@@ -77,13 +77,12 @@ async def start_keeper(
     """
     copied = program_in(code_directory)
     program = copied if code_directory and os.path.exists(copied) else str(KEEPER)
-    # Older agents find a fork server only by the two words, but argparse takes a word with a dash for an option.
-    name = [f"--job={job}"] if job.startswith("-") else ["--job", job]
-    command = [python, program, "--socket", socket_path, *name]
+    command = [python, program, "--socket", socket_path]
     if linger is not None:
         command += ["--linger", str(linger)]
     if preload is not None:
         command += ["--preload", ",".join(preload)]
+    command += ["--job", job]
     try:
         with open(log, "ab") as output, unhurried():
             process = subprocess.Popen(
@@ -94,7 +93,7 @@ async def start_keeper(
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
-                # A job's copy of an earlier release passes its own limit on to the workers.
+                # The workers inherit the limit with which the fork server starts.
                 preexec_fn=open_files.restorer(),
             )
     except OSError as error:
@@ -187,7 +186,7 @@ async def _connect_to_child(process: subprocess.Popen[bytes], socket_path: str, 
         else:
             if _listener_pid(sock) == process.pid:
                 return sock
-            # An older keeper listens there. The new one will report that and end.
+            # Another keeper listens there. The new one will report that and end.
             sock.close()
         if process.poll() is not None:
             raise _ended_at_start(process.returncode, log)

@@ -14,13 +14,14 @@ from seamark._base.oom_kills import OomKills
 from seamark._protocol.messages import OTHER_END, AbortJob
 from seamark._worker.user_stops import QUIT_REASON
 from seamarkd.agent.actions.checkpoints import CheckpointNews
-from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle, ProcessInfo
+from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.progress import reached
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
 from seamarkd.agent.keeper.base.memory import DEBUGGER_QUIT, has_flag
+from seamarkd.agent.keeper.base.requests import STORE_SLOT
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
 from seamarkd.agent.rules.workers import hung_at_exit

@@ -10,11 +10,7 @@ from collections.abc import Sequence
 from msgspec import Struct, convert
 
 from seamarkd.agent.keeper.base.requests import Message
-from seamarkd.agent.keeper.server.job_code import UNKNOWN
 from seamarkd.agent.rules.state import ProcessId
-
-STORE_SLOT = "store"
-"""The slot of a job's TCPStore service. The slot of a worker is its member's name."""
 
 
 class KeeperError(Exception):
@@ -41,8 +37,8 @@ class Ready(Struct, frozen=True):
         modules: the modules that it has imported, and how many seconds each import took.
         forks: whether workers are forked; otherwise they are started by exec, and ``reason`` says why.
         culprit: the module that made forking unsafe.
-        code: the digest of the Seamark that its workers get.
-        copied: whether they get it from a copy; if making one has failed, ``not_copied`` says why.
+        release: the release of the Seamark that its workers import; empty if their interpreter has none.
+        not_copied: why the job has no copy of that Seamark; empty if it has one.
     """
 
     pid: int
@@ -51,10 +47,8 @@ class Ready(Struct, frozen=True):
     forks: bool
     culprit: str | None
     reason: str | None
-    # Keepers of earlier releases don't send these.
-    code: str = UNKNOWN
-    copied: bool = False
-    not_copied: str = ""
+    release: str
+    not_copied: str
 
 
 class ProcessInfo(Struct, frozen=True):
@@ -90,7 +84,6 @@ class ProcessInfo(Struct, frozen=True):
     status: int | None
     core: bool
     at: float | None
-    # Keepers of earlier releases don't send these.
     discarded: bool = False
     mark: int = 0
     exit_timeout: float = 0.0

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import (
-    STORE_SLOT,
     KeeperError,
     ProcessHandle,
     Ready,
@@ -19,7 +18,7 @@ from seamarkd.agent.actions.keeper_answers import (
 )
 from seamarkd.agent.actions.keeper_connection import KeeperConnection, next_answer
 from seamarkd.agent.host.processes import ends_within
-from seamarkd.agent.keeper.base.requests import Message
+from seamarkd.agent.keeper.base.requests import STORE_SLOT, Message
 
 REQUEST_TIMEOUT = 10.0
 STOP_TIMEOUT = 15.0
@@ -165,7 +164,7 @@ class KeeperClient:
     async def tell_writer(self, **fields: object) -> None:
         """Sends a ``writer`` request, which controls the emergency checkpoint writer.
 
-        Errors are ignored: earlier releases refuse the request, and ``stop`` reports any other problem.
+        Errors are ignored, because ``stop`` reports any problem of the writer.
         """
         with contextlib.suppress(KeeperError):
             await self._ask({"type": "writer", **fields})
@@ -191,7 +190,7 @@ class KeeperClient:
         its workers keep running. With ``hasty``, the fork server does not wait for the destructors of a worker whose
         script has failed or exited, unless the worker has children or a file open for writing. With ``save``, a final
         stop saves the newest snapshot, which may take ``save_timeout`` seconds longer. With ``interrupt``, the workers
-        get SIGINT instead of SIGTERM, unless the fork server is of release 0.5.0 or older.
+        get SIGINT instead of SIGTERM.
 
         Returns:
             the ids of processes that even SIGKILL did not end.
@@ -211,7 +210,8 @@ class KeeperClient:
             pidfd = None
         try:
             answer = (await self.connection.ask(request, timeout)).message
-            left, self.unsaved = list(answer["left"]), answer.get("unsaved", "")
+            left = list(answer["left"])
+            self.unsaved = answer["unsaved"]
             if not await self._ended(pidfd, timeout):
                 raise KeeperError("timeout", f"the fork server did not end within {timeout:g} s")
         except KeeperError as error:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from seamark._protocol.releases import VERSION
 from seamarkd.agent.actions.connect_keeper import find_keeper, start_keeper
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_answers import KeeperError, was_killed
@@ -20,6 +21,7 @@ from seamarkd.agent.host.state_directory import JobRecord
 from seamarkd.agent.keeper.base.memory import has_save_order
 from seamarkd.agent.rules.effects import StartKeeper
 from seamarkd.agent.rules.state import ProcessId
+from seamarkd.agent.rules.workers import note
 from seamarkd.config.slots import AgentGpus, first_set
 
 log = logging.getLogger(__name__)
@@ -138,6 +140,19 @@ class Keepers:
                 keeper = await find_keeper(socket, **self._callbacks(job))
             except KeeperError:
                 raise error from None
+        if keeper.ready.release not in ("", VERSION):
+            await keeper.stop(0.0, save=False)
+            raise KeeperError(
+                "spawn",
+                f"{spec.python} has Seamark {keeper.ready.release}, but the daemons run {VERSION}: "
+                "install the same release for both",
+            )
+        if keeper.ready.not_copied:
+            text = (
+                f"Seamark could not be copied for this job on node {self._core.node.name} ({keeper.ready.not_copied}): "
+                "don't install another one there while the job runs, and changes of the script may go unnoticed"
+            )
+            self._perform([note(job, f"{job}/0", "agent", text)])
         if not keeper.ready.forks:
             log.warning("job %s: workers are started by exec, not forked: %s", job, keeper.ready.reason)
         running = self._jobs.get(job)
@@ -154,10 +169,10 @@ class Keepers:
         return {
             "epoch": self._epoch,
             "on_exited": lambda process: self._exits.exited(job, process),
-            "on_closed": lambda why: self._lost(job, why),
+            "on_closed": lambda why: self._on_fork_server_lost(job, why),
         }
 
-    def _lost(self, job: str, why: str) -> None:
+    def _on_fork_server_lost(self, job: str, why: str) -> None:
         running = self._jobs.get(job)
         if running is None or running.ending:
             return

@@ -10,7 +10,7 @@ from seamark._protocol.messages import StopWorkers, StoreAddress
 from seamarkd.agent.actions import orphans
 from seamarkd.agent.actions.connect_keeper import READY_TIMEOUT
 from seamarkd.agent.actions.exits import Exits
-from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle
+from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import REQUEST_TIMEOUT
 from seamarkd.agent.actions.keepers import Keepers
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
@@ -18,7 +18,7 @@ from seamarkd.agent.actions.start_store import StoreStarter
 from seamarkd.agent.actions.start_workers import WorkerStarter
 from seamarkd.agent.host.log_files import log_path
 from seamarkd.agent.host.state_directory import JobRecord
-from seamarkd.agent.keeper.server.job_code import UNKNOWN
+from seamarkd.agent.keeper.base.requests import STORE_SLOT
 from seamarkd.agent.rules.state import Job, Worker
 
 log = logging.getLogger(__name__)
@@ -59,9 +59,6 @@ class Recovery:
         has_keeper = any(
             entry.process.pid and not entry.orphan for entry in (*job.workers.values(), *job.exited.values())
         )
-        if has_keeper and not job.code:
-            # An agent of an earlier release has started these workers.
-            job.code = UNKNOWN
         # A keeper with workers has finished its imports, and answers soon. Another one may still import torch.
         ready = any(entry.process.pid and not entry.orphan for entry in job.workers.values())
         timeout = REQUEST_TIMEOUT if ready else READY_TIMEOUT

@@ -108,13 +108,8 @@ class RunningJob(Struct):
     """When this agent last saw a new step of a worker."""
     emptied: asyncio.Event = field(default_factory=asyncio.Event)
     """Set whenever the job's last worker on this node exits."""
-    admission: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while the coordinator checks the fork server's Seamark code, to avoid one request per worker."""
-    code_accepted: asyncio.Event = field(default_factory=asyncio.Event)
-    replaced_under: int = 0
-    """PID of a fork server without a copy of Seamark, once an upgrade is known to have replaced its files."""
-    sources_size: int = -1
-    """Size in bytes of the source file log when it was last reported to the coordinator; negative if unreported."""
+    sources_size: int = 0
+    """Size in bytes of the source file log when it was last reported to the coordinator."""
     memory: int | None = None
     """A descriptor of the job's memory (``keeper/base/memory.py``), for the next fork server if this one is killed."""
 

@@ -54,7 +54,7 @@ class WorkerStarter:
         context: the agent's shared state.
         keepers: start the processes.
         exits: watches processes whose fork server is gone.
-        code: holds back workers whose Seamark code differs from their job's.
+        code: reports the source files that the workers load.
         limits: how much of the workers' output is kept.
         address: the agent's socket for workers.
         records: provides the paths of a job's files.
@@ -113,7 +113,6 @@ class WorkerStarter:
             running = self._keepers.of(order.job)
             connecting = running.keeper
             keeper = await connecting
-            await self._code.admit(order.job, running, keeper.ready, lambda: self._is_wanted(order))
             handle = await self._fork(keeper, running, order)
         except (KeeperError, OSError) as error:
             if running is None or running.keeper is connecting:
@@ -193,7 +192,6 @@ class WorkerStarter:
         """Returns a worker's command, environment and CPU settings as arguments for ``KeeperClient.start_worker``."""
         spec = roster.spec
         variables = environment(roster, slot, incarnation, self._address, self._records.digests(roster.job), self._gpus)
-        variables[names.SNAPSHOT_DIR] = str(self._records.snapshots(roster.job))
         variables[names.JOB_DIRECTORY] = spec.cwd
         threads = threads_per_worker(spec, usable_processors())
         if spec.nproc_per_node == 1 and "OMP_NUM_THREADS" not in spec.env:
@@ -206,10 +204,6 @@ class WorkerStarter:
             "module": spec.module,
             "cpus": cpus(roster, slot, self._gpus),
         }
-
-    def _is_wanted(self, order: StartWorker) -> bool:
-        found = self._core.node.find(order.job, order.incarnation)
-        return found is not None and not found[1].end_ordered
 
     async def _fork(self, keeper: KeeperClient, running: RunningJob, order: StartWorker) -> ProcessHandle | None:
         """Has the fork server start a worker. Returns its handle, or None if it has exited or is no longer needed."""
@@ -275,8 +269,6 @@ def environment(
     world_size = roster.world_size or len(roster.slots)
     node_count = roster.node_count or len({other.node for other in roster.slots})
     env = job_environment(spec.env, gpus, roster.gpus.get(slot.node))
-    # The job may come from another job's worker, and keepers of earlier releases would pass its number on.
-    env.pop(names.MEMORY_FD, None)
     if interface := _interface(roster):
         env |= torch_sockets(interface, env)
     env |= {

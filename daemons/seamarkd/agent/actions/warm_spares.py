@@ -73,7 +73,6 @@ class WarmSpares:
         try:
             imports = await _settled_imports(await running.keeper) if running is not None else ""
         except (KeeperError, OSError) as error:
-            # A keeper of an earlier release does not know the question.
             log.info("job %s: its warm spares import only the modules that the fork server preloads: %s", job, error)
         finally:
             self._telling.discard(job)

@@ -23,11 +23,13 @@ import psutil
 from msgspec import Struct
 
 from seamark._base import marks
+from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._protocol.own_cluster import has_directory
 from seamark._worker.activity.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import processes
 from seamarkd.agent.keeper.base.processes import command_of, descendants, parent_of, start_time
+from seamarkd.agent.keeper.base.requests import STORE_SLOT
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import longest_stop
 
@@ -111,12 +113,25 @@ class Leftovers:
         """Maximum seconds that the fork servers need to stop after SIGTERM, including emergency checkpoints."""
         return max((longest_stop(_environment(keeper.process.pid)) for keeper in self._keepers), default=0.0)
 
-    def stop(self, grace: float) -> set[str]:
-        """Ends all processes: SIGTERM, and SIGKILL ``grace`` seconds later. Returns their jobs."""
-        end_processes([keeper.process for keeper in keepers(self._directory)], grace, signal.SIGTERM)
+    def stop(self) -> set[str]:
+        """Ends all processes with SIGTERM, and with SIGKILL once they have had time to save. Returns their jobs.
+
+        This takes no message, so it works for the processes of any release.
+        """
+        fork_servers = [keeper.process for keeper in keepers(self._directory)]
+        # A fork server passes the signal on to its own workers. A TCPStore has nothing to save.
+        parents = {process.pid for process in fork_servers}
+        ranks = [worker.process for worker in workers(self._address) if worker.member != STORE_SLOT]
+        orphans = [process for process in ranks if process.pid and parent_of(process.pid) not in parents]
+        times_to_save = [SAVE_TIMEOUT.read_or_default(_environment(process.pid)) for process in orphans]
+        end_processes([*orphans, *fork_servers], max([self.time_to_stop(), *times_to_save]), signal.SIGTERM)
+        self.kill()
+        return self.jobs
+
+    def kill(self) -> None:
+        """Ends all processes with SIGKILL."""
         for job in self.jobs:
             self._kill(job)
-        return self.jobs
 
     def _kill(self, job: str) -> list[ProcessId]:
         return end_processes(self._processes(job), KILL_TIMEOUT)
@@ -181,9 +196,6 @@ def keepers(directory: Path) -> list[LivingKeeper]:
 def keeper_of(command: list[str], directory: Path, process: ProcessId) -> LivingKeeper | None:
     """Parses a fork server's command line. Returns None for other programs and other socket directories."""
     options = dict(itertools.pairwise(command))
-    for word in command:
-        if word.startswith("--job="):
-            options["--job"] = word.removeprefix("--job=")
     socket = options.get("--socket", "")
     is_keeper = any(word.endswith(KEEPER_PROGRAM) for word in command[:4]) and "--job" in options
     if not is_keeper or not socket.startswith(f"{directory}/keeper-"):

@@ -57,7 +57,7 @@ def create_log(wanted: Path) -> Path:
         found, free = _find(wanted)
         if found is not None:
             return found
-        if _is_private(free.parent):
+        if _is_in_state_directory(free.parent):
             return free
         try:
             _create(free)
@@ -102,7 +102,7 @@ def is_own_open(path: Path, descriptor: int) -> bool:
     """Returns whether Seamark created the open file ``descriptor``, which was opened as ``path``."""
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return False
-    return _is_private(path.parent) or _mark(path, descriptor).exists()
+    return _is_in_state_directory(path.parent) or _mark(path, descriptor).exists()
 
 
 def remove_log(path: Path) -> None:
@@ -224,10 +224,10 @@ def _is_on_fuse(descriptor: int) -> bool:
     return LIBC.fstatfs(descriptor, status) == 0 and STATFS.unpack(status.raw) == (FUSE_SUPER_MAGIC,)
 
 
-def _is_private(directory: Path) -> bool:
+def _is_in_state_directory(directory: Path) -> bool:
     """Whether this is the log directory of a job in Seamark's private state directory, where all files are Seamark's.
 
-    Release 0.1.0 marked no files there.
+    The files there need no marks.
     """
     jobs = directory.parent.parent
     if directory.name != "logs" or jobs.name not in JOBS_DIRECTORIES:

@@ -1,6 +1,6 @@
 """The keeper: a fork server that is the parent process of all workers of one job on one node.
 
-    <the job's python> keeper/__main__.py --socket PATH --job NAME [--linger SECONDS] [--preload MODULE,...]
+    <the job's python> keeper/__main__.py --socket PATH [--linger SECONDS] [--preload MODULE,...] --job NAME
 
 The keeper has the job's modules loaded and runs no second thread, so it can fork a worker at any time. It keeps running
 when its agent ends, and keeps the exit codes. An agent connects to its unix socket, and asks it to start, signal and
@@ -9,7 +9,7 @@ object, with file descriptors where the table says so. A request that is too lon
 descriptor comes with a short packet.
 
     request                                         answer, with the request's id
-    hello {epoch}                                   ready {pid, modules, forks, culprit, reason, code, ...}
+    hello {epoch}                                   ready {pid, modules, forks, culprit, reason, release, ...}
     start {slot, incarnation, kind, env, log, ...}  started {pid, start_time, ...} + pidfd, progress page
       kind worker: {argv, module, cwd, num_threads, cpus, held, stdin}
       kind store: {host, port}
@@ -31,15 +31,12 @@ descriptor comes with a short packet.
     (not requested)                                 superseded {epoch}
     (not requested)                                 error {code: unexpected, error}; the keeper ends after it
 
-Agents and keepers of different releases work together, so packets and command lines keep their format.
-
 The keeper is started by path in the job's interpreter, which needn't have Seamark. So its modules import only the
 standard library and, by relative imports, each other. Importing them must not start a thread or create a ZeroMQ socket:
 neither works after a fork. The keeper knows nothing of ranks, restarts and policies, makes no network connection, and
 never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
 
-Each subpackage imports only those listed below it. `__main__.py` keeps its path, because earlier releases run that
-file.
+Each subpackage imports only those listed below it.
 
     program   the command line
     server    the keeper's own process: requests, starts, exits, stops

@@ -43,12 +43,13 @@ def keep(options: argparse.Namespace) -> Task:
     code = JobCode(os.environ.pop(DIRECTORY, ""))
     os.environ.update(code.variables(os.environ))
     source_files.SOURCE_FILES.watch_imports()
+    code.read_release()
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")
     # This comes after the imports, so that workers keep a limit that a preloaded module has set.
     open_files.raise_limit()
-    keeper = Keeper(options.job, listener, Launcher(environ, preloaded, code, memory), preloaded, options.linger)
+    keeper = Keeper(listener, Launcher(environ, preloaded, code, memory), preloaded, options.linger)
     forked = keeper.serve()
     if forked is not None:
         return forked.become(keeper.close)
@@ -65,9 +66,10 @@ def main(argv: list[str]) -> Task:
     """Parse the command line and return the task for this process. Never returns in the fork server itself."""
     parser = argparse.ArgumentParser(prog="keeper", allow_abbrev=False)
     parser.add_argument("--socket", help="the unix socket to listen on")
-    parser.add_argument("--job", help="the job's name, shown by ps")
     parser.add_argument("--linger", type=float, help="seconds to wait for another agent (default: for ever)")
     parser.add_argument("--preload", default=",".join(PRELOAD), help="modules to import, separated by commas")
+    # As the remainder, a name may begin with a dash.
+    parser.add_argument("--job", nargs=argparse.REMAINDER, help="the job's name, by which agents find this process")
     add_options(parser)
     own, script = (argv[: argv.index("--")], argv[argv.index("--") + 1 :]) if "--" in argv else (argv, [])
     options = parser.parse_args(own)

@@ -111,7 +111,7 @@ class Agent:
             case StopWorkers():
                 return self.stops.ordered(message)
             case Welcome():
-                return self.spares.welcomed(listens=True)
+                return self.spares.welcomed()
             case KeepWarm():
                 return self.spares.keep_warm(message)
             case WarmOrder():

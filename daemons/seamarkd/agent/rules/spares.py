@@ -36,13 +36,14 @@ class Spares:
     def __init__(self, node: Node, stops: Stops) -> None:
         self._node = node
         self._stops = stops
-        self._coordinator_listens = False
+        self._has_coordinator = False
         self._stay_until = self._answer_by = self._gone_at = math.inf
 
-    def welcomed(self, *, listens: bool) -> list[Effect]:
-        """Handles the coordinator's ``Welcome``. ``listens`` is False for releases without warm spare support."""
-        self._coordinator_listens, self._answer_by = listens, math.inf
-        return self._report() if listens else [*self._give_up_all(), *self._move_all()]
+    def welcomed(self) -> list[Effect]:
+        """Handles the coordinator's ``Welcome``."""
+        self._has_coordinator = True
+        self._answer_by = math.inf
+        return self._report()
 
     def ordered(self, now: float, order: WarmOrder) -> list[Effect]:
         """Carries out an order of the coordinator."""
@@ -155,7 +156,7 @@ class Spares:
         working = node.staying if node.draining else {name for name, job in node.jobs.items() if _trains(job)}
         self._stay_until = min(self._stay_until, now + stay) if node.draining else now + stay
         self._answer_by = now + ANSWER_TIMEOUT
-        staying = working if stay and self._coordinator_listens else set()
+        staying = working if stay and self._has_coordinator else set()
         return [*node.drain(reason, grace, staying), *self._give_up_all()]
 
     def _shorten_grace(self, now: float) -> None:
@@ -166,7 +167,7 @@ class Spares:
         return [effect for name in sorted(self._node.staying) for effect in self.move(name)]
 
     def _report(self, failed: str = "") -> list[Effect]:
-        if not self._coordinator_listens:
+        if not self._has_coordinator:
             return []
         jobs: dict[str, WarmState] = {
             name: job.warm for name, job in self._node.jobs.items() if job.warm and not job.ended

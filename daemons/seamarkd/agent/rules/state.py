@@ -26,9 +26,6 @@ class ProcessId(NamedTuple):
     """The process's start time in clock ticks since boot: field 22 of proc_pid_stat(5)."""
 
 
-# Agents of release 0.1.0 fixed the names of the fields in the records of jobs.
-
-
 class Worker(Struct):
     """One worker process, from the order to start it until the coordinator has acknowledged its exit."""
 
@@ -82,8 +79,6 @@ class Job(Struct):
     """The last iteration that ended by a failure."""
     hung_iteration: int = field(default=-1, name="hung")
     """The last iteration that ended by a hang."""
-    code: str = ""
-    """The digest of the Seamark with which the job's workers may start here; empty before the first one."""
     warm: Literal["", "starting", "ready"] = ""
     """Not empty if the job runs elsewhere, and has only a fork server with standby processes here (``spares.py``)."""
 

@@ -71,9 +71,7 @@ class Stores:
         for name in [job_name] if job_name else first_starts:
             if name in jobs and jobs[name].warm:
                 continue
-            # A coordinator of an earlier release heeds only the answer to its request.
-            request = jobs[name].prepare_request if name in jobs else 0
-            effects.append(ToCoordinator(PrepareFailed(request, name, reason, unexpected=True)))
+            effects.append(ToCoordinator(PrepareFailed(0, name, reason, unexpected=True)))
         return effects
 
     def exited(self, job_name: str) -> list[Effect]:

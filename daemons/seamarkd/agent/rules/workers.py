@@ -9,8 +9,6 @@ from __future__ import annotations
 import hashlib
 import signal
 
-from msgspec.structs import replace
-
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from seamark._failures.backoff import SHORT_LIFE, pause
 from seamark._protocol import cause_codes
@@ -122,8 +120,7 @@ class Workers:
 
     def _change_places(self, now: float, job: Job, known: Roster, roster: Roster) -> list[Effect]:
         """Applies a new placement within a generation: starts members that moved here and kills those that left."""
-        # A coordinator of an older release names no GPUs, but a replacement needs those of the ranks beside it.
-        job.roster = replace(roster, gpus=known.gpus | roster.gpus)
+        job.roster = roster
         placed = {slot.member: slot.placed for slot in known.slots if slot.node == self._node.name}
         here = {slot.member: slot.placed for slot in roster.slots if slot.node == self._node.name}
         effects: list[Effect] = []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import sys
 import time
@@ -13,6 +12,7 @@ from pathlib import Path
 import psutil
 
 import seamarkd
+from seamark._base import files
 from seamark._protocol.default_addresses import own_addresses
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor
 from seamarkd.config.loading import load
@@ -90,21 +90,13 @@ def locked_run_directory(settings: Settings) -> Iterator[Path]:
         raise CommandError(f"a directory can't be used: {error}", CONFIGURATION) from None
     try:
         deadline = time.monotonic() + LOCK_TIMEOUT
-        while not _lock(lock):
+        while files.lock(lock) == "held":
             if time.monotonic() > deadline:
                 raise CommandError(f"another seamark up, down or restart is running in {run}: wait until it ends")
             time.sleep(POLL)
         yield run
     finally:
         os.close(lock)
-
-
-def _lock(file: int) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def failure_of(program: Program, timeout: float) -> CommandError:

@@ -60,7 +60,7 @@ class BootService:
             self._systemctl("enable", UNIT)
         except (OSError, CommandError) as error:
             if not was_installed:
-                remove(self.unit)  # An older unit stays: another host with this home directory may need it.
+                remove(self.unit)  # An existing unit stays: another host with this home directory may need it.
             return [f"this host will not rejoin the cluster after a reboot: {error}"]
         if self._runs_without_login():
             return [f"starts at boot: {self.unit}"]

@@ -324,11 +324,8 @@ def _wait_for_agents(
 
 
 def _is_here(node: NodeStatus) -> bool:
-    """Whether a registered node is on this host, rather than on another host that uses the same node name.
-
-    Returns True if the host is unknown, as with a coordinator of an earlier release.
-    """
-    return not node.host or on_this_host(f"tcp://{bracketed(node.host)}:1")
+    """Whether a registered node is on this host, rather than on another host that uses the same node name."""
+    return on_this_host(f"tcp://{bracketed(node.host)}:1")
 
 
 def _check_shared_suite(settings: Settings, agents: int) -> None:

@@ -360,7 +360,7 @@ class Lifecycle:
         if job.tcp_store.next_node:
             # It is not known where the store is, or whether there is one. The next start asks for one.
             job.tcp_store.next_node, job.tcp_store.address, job.tcp_store.node = "", StoreAddress(), ""
-        return self._stop_workers(now, job, final=job.software.new_keepers)
+        return self._stop_workers(now, job, final=False)
 
     def end(
         self, now: float, job: Job, outcome: State, result: str, *, code: str = OTHER_END, options: tuple[str, ...] = ()
@@ -437,7 +437,7 @@ class Lifecycle:
             job=job.spec.name,
             generation=max(job.generation, 0),
             grace=_grace(job),
-            final=ends or job.software.new_keepers,
+            final=ends,
             abort=abort,
             hangs=job.restart.hangs,
             succeeded=job.ending.outcome == "SUCCEEDED",
@@ -475,11 +475,6 @@ class Lifecycle:
         return [] if job.ranks.nodes_to_stop else self._all_stopped(now, job)
 
     def _all_stopped(self, now: float, job: Job) -> list[Effect]:
-        if job.software.new_keepers:
-            job.software.new_keepers = False
-            job.software.digests = []
-            job.tcp_store.address = StoreAddress()
-            job.tcp_store.node = ""
         if job.state == "STOPPING":
             return self._suspended(now, job) if job.ending.outcome == "PENDING" else self._ended(now, job)
         if job.outages.latest is not None and job.outages.latest.generation == job.generation and job.restart.at:
@@ -651,20 +646,19 @@ def _moved_ranks_run(job: Job) -> bool:
 
 def _may_write(job: Job) -> bool:
     """Whether the current stop may have to write the job's newest snapshot from the memory of its hosts."""
-    is_final = job.state == "STOPPING" or job.software.new_keepers
     return (
-        is_final
+        job.state == "STOPPING"
         and job.ending.outcome != "SUCCEEDED"
         and bool(job.script.tracked or job.saves.trainings or job.saves.disks)
     )
 
 
 def _grace(job: Job) -> float:
-    """Seconds between SIGTERM and SIGKILL. A worker that is suspended or upgraded needs time to save a checkpoint."""
-    if job.state == "RESTARTING" and job.restart.after_fault and job.script.tracked and not job.software.new_keepers:
+    """Seconds between SIGTERM and SIGKILL. A worker that is suspended needs time to save a checkpoint."""
+    if job.state == "RESTARTING" and job.restart.after_fault and job.script.tracked:
         # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
         return 0.0
-    saves = job.ending.outcome == "PENDING" if job.state == "STOPPING" else job.software.new_keepers
+    saves = job.state == "STOPPING" and job.ending.outcome == "PENDING"
     return SAVE_TIMEOUT.read_or_default(job.spec.env) if saves else STOP_GRACE
 
 

@@ -329,8 +329,6 @@ class LighthouseEvents:
             kind_of(incident, shows_progress=False) in ("own", "outage")
             and job.incidents.same_faults >= SAME_FAULTS_SHOWN
             and not is_given_up
-            # The restart on the new Seamark is the cure, and an older command would show this in place of that news.
-            and not job.software.new_keepers
         ):
             job.texts.notice = (
                 f"the same failure keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "

@@ -91,7 +91,7 @@ class HeadCopier:
             found = backup.stat()
             if self._copied == (found.st_ino, found.st_mtime_ns):
                 return
-            command = (sys.executable, "-P", "-m", "seamarkd.coordinator.head_copies")
+            command = (sys.executable, "-P", "-m", "seamarkd.coordinator.storage.head_copies")
             arguments = (str(backup), self._directory, name)
             self.process = await asyncio.create_subprocess_exec(
                 *command, *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE

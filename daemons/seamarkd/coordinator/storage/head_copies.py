@@ -1,7 +1,8 @@
 """Copies of the coordinator's database in another directory, for ``seamark restore`` on another host.
 
 The directory may be a network share that hangs, and a process that waits for it can't always be killed. So each copy is
-written by a process of its own: ``HeadCopier`` in ``backup_schedule.py`` starts ``../head_copies.py``.
+written by a process of its own: ``HeadCopier`` in ``backup_schedule.py`` runs
+``python -m seamarkd.coordinator.storage.head_copies BACKUP DIRECTORY NAME``.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import re
 import secrets
 import socket
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -114,3 +116,17 @@ def _create(copy: Path, backup: Path) -> None:
     remove_unfinished(copy)
     # Only the owner may read a copy, because the environments of jobs may have secrets.
     files.create(copy, backup, mode=files.PRIVATE)
+
+
+def main(backup: str, directory: str, name: str) -> int:
+    """Copies a database backup to ``directory`` and returns the exit code. Errors go to the last line of stderr."""
+    try:
+        write(Path(backup), Path(directory), name)
+    except OSError as error:
+        print(f"{error.filename or directory}: {error.strerror}" if error.strerror else error, file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

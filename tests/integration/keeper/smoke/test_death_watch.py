@@ -59,7 +59,7 @@ class Watched:
         os.mkfifo(fifo)
         path = self.session.script(script, "watched.py")
         self.session.log("watched").unlink(missing_ok=True)
-        incarnation = f"incarnation{random.getrandbits(32)}"
+        incarnation = f"incarnation{random.SystemRandom().getrandbits(32)}"
         self.held = await self.session.start("watched", path, str(megabytes << 20), incarnation=incarnation)
         await self.session.printed("watched")
         self.page = ProgressPage(self.held.page)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from seamark._protocol.releases import VERSION
 from support.keepers import CLIENT, FORCE_EXEC, Session, keeper, play, running
 from support.removal import remove_in_use
 from support.standalone import until
@@ -19,7 +20,7 @@ WHERE = "import seamark._base.passwords; print(seamark._base.passwords.__file__)
 def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: Path, env: dict[str, str]) -> None:
     async def scenario() -> None:
         async with keeper(directory, code_directory=str(directory / "code")) as session:
-            assert session.client.ready.copied
+            assert (session.client.ready.release, session.client.ready.not_copied) == (VERSION, "")
             remove_in_use(directory / "code")
             exited, printed = await session.run("worker", session.script(WHERE), env=env)
             assert (exited.status, printed) == (0, f"{directory}/code/copy/site-packages/seamark/_base/passwords.py\n")
@@ -66,7 +67,6 @@ def test_without_room_for_a_copy_workers_use_the_installation_and_the_agent_hear
 
     async def scenario() -> None:
         async with keeper(directory, code_directory=str(directory / "file/code")) as session:
-            assert not session.client.ready.copied
             assert "Not a directory" in session.client.ready.not_copied
             exited, printed = await session.run("worker", session.script(WHERE))
             assert (exited.status, printed) == (0, f"{CLIENT}/seamark/_base/passwords.py\n")

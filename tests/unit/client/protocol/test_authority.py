@@ -89,7 +89,6 @@ EXPECTED = {
     "WorkerExited": "coordinator: node guest",
     "WorkerRegistered": "coordinator: node guest",
     "JobCode": "coordinator: node guest",
-    "CodeAccepted": NO_RECEIVER_ACCEPTS,
     "KeepWarm": NO_RECEIVER_ACCEPTS,
     "WarmOrder": NO_RECEIVER_ACCEPTS,
     "WarmReport": "coordinator: node guest",

@@ -83,12 +83,17 @@ def test_the_name_is_chosen_once_and_differs_between_coordinators(tmp_path: Path
         own_name(tmp_path / "a")
 
 
-def test_the_command_that_a_running_coordinator_of_0_2_0_starts_still_writes_a_copy(
-    database: Database, tmp_path: Path
-) -> None:
-    """An upgrade replaces the files under a running coordinator, which knows this command, and reads its errors."""
+def test_the_command_writes_a_copy_or_prints_why_not(database: Database, tmp_path: Path) -> None:
     backup, share = backed_up(database, named("job")), tmp_path / "later"
-    command = [sys.executable, "-P", "-m", "seamarkd.coordinator.head_copies", str(backup), str(share), "head-1"]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "seamarkd.coordinator.storage.head_copies",
+        str(backup),
+        str(share),
+        "head-1",
+    ]
     failed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (failed.returncode, failed.stderr) == (1, f"there is no directory {share}: make it, or mount its storage\n")
     share.mkdir()

@@ -9,6 +9,9 @@ from typing import Any
 
 Message = dict[str, Any]
 
+STORE_SLOT = "store"
+"""The slot of a job's TCPStore service. The slot of a worker is its member's name."""
+
 MAX_PACKET_BYTES = 1 << 20
 # The kernel limits a packet by net.core.wmem_max, to 416 KiB by default. A longer request is written to a file in
 # memory, whose descriptor is sent with an empty packet.

@@ -44,7 +44,7 @@ class Store:
         try:
             store = tcp_store(host, self.port, **options)
         except NotImplementedError:
-            # Before torch 2.8, the libuv server can't take over a listening socket; the older server can.
+            # Before torch 2.8, the libuv server can't take over a listening socket; the other server can.
             store = tcp_store(host, self.port, **options, use_libuv=False)
         serving()
         while store is not None:

@@ -7,6 +7,7 @@ files, and the agent starts later fork servers from there.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import shutil
 from collections.abc import Mapping
@@ -16,7 +17,7 @@ from ..children.child_process import PROGRAM
 from ..shared import DIRECTORIES, code_copy, source_files
 
 DIRECTORY = "SEAMARK_CODE_DIRECTORY"
-"""Environment variable with the job's code directory. Fork servers of earlier releases would reject an option."""
+"""Environment variable with the job's code directory."""
 COPY = "copy"
 SOURCES = "sources"
 KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
@@ -24,8 +25,6 @@ KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
 
 It ends like the installed path, because stack traces and process lists are searched for that suffix.
 """
-UNKNOWN = "unknown"
-"""Placeholder digest for Seamark code that could not be read, or was loaded by an earlier release's fork server."""
 
 
 def program_in(directory: str) -> str:
@@ -41,23 +40,33 @@ def back_up_own_copy() -> None:
             code_copy.CodeCopy({}).back_up(os.path.join(place, COPY))
 
 
+def _installed_release() -> str:
+    # Imported here, because it takes longer than the rest of the fork server.
+    from importlib.metadata import version
+
+    return version("seamark")
+
+
 class JobCode:
     """Creates the job's copy of Seamark if needed, and makes this process import from it.
 
     The job still runs if the copy cannot be made.
 
     Args:
-        directory: the code directory given by the agent; empty for agents of earlier releases.
+        directory: the code directory given by the agent; empty: no copy is made.
 
     Attributes:
-        digest: the digest of the client library that the job's workers get.
-        copied: whether they get it from a copy.
+        release: the release of the Seamark that the job's workers import; empty if they have none.
+        copied: whether they import it from a copy.
         error: why the copy could not be made.
         program: the script used to start a process by exec.
     """
 
     def __init__(self, directory: str) -> None:
-        self.digest, self.copied, self.error, self.program = UNKNOWN, False, "", PROGRAM
+        self.release = ""
+        self.copied = False
+        self.error = ""
+        self.program = PROGRAM
         self.directory = directory
         self._place = os.path.join(directory, COPY)
         if not directory:
@@ -68,7 +77,6 @@ class JobCode:
                 code_copy.import_from(self._place)
             shared = {f"agent/{name}": path for name, path in DIRECTORIES.items()}
             self._copy = code_copy.CodeCopy({KEEPER_IN_COPY: os.path.dirname(PROGRAM), **shared})
-            self.digest = self._copy.digest
             self._write()
         except OSError as error:
             self.error = str(error)
@@ -77,7 +85,13 @@ class JobCode:
         if not is_there:
             code_copy.import_from(self._place)
         self._copy.back_up(self._place)
-        self.copied, self.program = True, program_in(directory)
+        self.copied = True
+        self.program = program_in(directory)
+
+    def read_release(self) -> None:
+        """Set `release`. This imports the top level of `seamark`, which loads its parts only on demand."""
+        with contextlib.suppress(ImportError):
+            self.release = getattr(importlib.import_module("seamark"), "__version__", "") or _installed_release()
 
     def restore(self) -> None:
         """Write the copy again if it was removed."""

@@ -60,17 +60,13 @@ class Keeper:
     """The fork server's event loop. It serves only the agent with the highest epoch.
 
     Args:
-        job: the job's name.
         listener: where agents connect.
         launcher: starts the processes.
         preloaded: what the agent is told about the imported modules.
         linger: seconds to wait for another agent when one is gone; None: forever.
     """
 
-    def __init__(
-        self, job: str, listener: Listener, launcher: Launcher, preloaded: Preloaded, linger: float | None
-    ) -> None:
-        self._job = job
+    def __init__(self, listener: Listener, launcher: Launcher, preloaded: Preloaded, linger: float | None) -> None:
         self._listener = listener
         self._launcher = launcher
         self._writer = launcher.writer
@@ -339,7 +335,6 @@ class Keeper:
             self._drop(self._agent)
         self._agent, self._epoch, self._stop_without_agent_at = connection, epoch, None
         ready = {
-            "job": self._job,
             "pid": os.getpid(),
             "start_time": start_time(os.getpid()),
             "python": sys.version.split()[0],
@@ -347,8 +342,7 @@ class Keeper:
             "forks": self._preloaded.reason is None,
             "culprit": self._preloaded.culprit,
             "reason": self._preloaded.reason,
-            "code": self._launcher.code.digest,
-            "copied": self._launcher.code.copied,
+            "release": self._launcher.code.release,
             "not_copied": self._launcher.code.error,
         }
         connection.send({"type": "ready", "id": request_id(request), **ready})

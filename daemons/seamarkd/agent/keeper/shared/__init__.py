@@ -1,7 +1,7 @@
 """Modules that the fork server (the keeper) shares with the client library.
 
-The job's interpreter may have no Seamark, or another release. So this package loads them by path, from the client that
-was installed with this keeper. They may import only the standard library and, by relative imports, each other.
+The job's interpreter needn't have Seamark. So this package loads them by path, from the client that was
+installed with this keeper. They may import only the standard library and, by relative imports, each other.
 
     after_import    calls a function when the script imports a module
     code_copy       makes the job's copy of Seamark

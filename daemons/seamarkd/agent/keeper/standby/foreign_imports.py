@@ -46,7 +46,7 @@ def unpack(text: str, code_directory: str, argv: list[str]) -> ImportLog:
                 break
             log.append(replace(_moved(step, CODE, code_directory), files=_described(step, stamp)))
     except (ValueError, TypeError, IndexError, zlib.error):
-        pass  # there are no imports, or a keeper of another release has packed them
+        pass  # there are no imports, or they are too long
     return log
 
 

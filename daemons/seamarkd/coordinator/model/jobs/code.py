@@ -1,8 +1,8 @@
-"""Whether the ranks of a job run the same code: Seamark's, and the user's. Pure rules over what the nodes report."""
+"""Whether the ranks of a job run the same source files of the user. Pure rules over what the nodes report."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from msgspec import Struct, field
 
@@ -10,11 +10,6 @@ from seamark._base.shortening import listed
 from seamark._base.source_files import MOST_FILES
 from seamark._protocol.messages import JobCode
 
-NEW_SEAMARK = "all ranks restart with new processes on the Seamark that is installed now"
-MIXED = (
-    "the hosts of this job have different releases of Seamark, whose ranks may not be able to train together: "
-    "install the same one on all hosts"
-)
 OTHER_CODE = "so ranks may run different code"
 MOST_FILE_NOTES = 10
 """Maximum number of notes about changed files, so that frequent edits don't crowd out other notes."""
@@ -28,26 +23,6 @@ class Sources(Struct):
     named: set[str] = field(default_factory=set)
     """The files that a note has named."""
     notes: int = 0
-
-
-def may_join(digest: str, accepted: Collection[str], *, first_start: bool) -> bool:
-    """Whether ranks with this Seamark may join the job. Hosts that begin a job together may have different ones."""
-    return first_start or digest in accepted
-
-
-def other_seamark(report: JobCode) -> str:
-    """Returns the reason for restarting a job because a node has different Seamark code."""
-    if report.running:
-        return f"Seamark was upgraded on node {report.node}, and this job has no copy of its own there: {NEW_SEAMARK}"
-    return f"node {report.node} has different Seamark code than this job started with: {NEW_SEAMARK}"
-
-
-def without_copy(report: JobCode) -> str:
-    """The note about a node on which the job has no copy of Seamark."""
-    return (
-        f"Seamark could not be copied for this job on node {report.node} ({report.not_copied}): after an upgrade "
-        "there, the next failure restarts all ranks, and changes of the script may go unnoticed"
-    )
 
 
 def file_notes(sources: Sources, report: JobCode) -> list[str]:

@@ -19,6 +19,7 @@ from seamarkd.coordinator.model.failures.incidents import IncidentLog
 from seamarkd.coordinator.model.failures.policy import JobHealth
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget, Run
 from seamarkd.coordinator.model.failures.waits import JobWaits
+from seamarkd.coordinator.model.jobs.code import Sources
 from seamarkd.coordinator.model.jobs.parts import (
     Data,
     Ending,
@@ -31,7 +32,6 @@ from seamarkd.coordinator.model.jobs.parts import (
     Restart,
     Saves,
     Script,
-    Software,
     Spares,
     State,
     Steps,
@@ -85,7 +85,7 @@ class Job(Struct):
     texts: Texts = field(default_factory=Texts)
     ending: Ending = field(default_factory=Ending)
     script: Script = field(default_factory=Script)
-    software: Software = field(default_factory=Software)
+    sources: Sources = field(default_factory=Sources)
     places: Places = field(default_factory=Places)
     ranks: Ranks = field(default_factory=Ranks)
     tcp_store: TcpStore = field(default_factory=TcpStore)

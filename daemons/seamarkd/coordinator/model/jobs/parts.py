@@ -14,7 +14,6 @@ from seamarkd.coordinator.model.failures.drill import Drill
 from seamarkd.coordinator.model.failures.outages import Outage
 from seamarkd.coordinator.model.failures.restart_limits import Progress, RestartBudget
 from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors
-from seamarkd.coordinator.model.jobs.code import Sources
 from seamarkd.coordinator.model.jobs.slot_index import SlotIndex
 from seamarkd.coordinator.model.training.saves import Disks, Incomplete, Trainings
 
@@ -115,18 +114,6 @@ class Script(Struct):
     state_version: int = 0
     """Version of the state that the workers share (``call.state_dict``)."""
     state_text: str = ""
-
-
-class Software(Struct):
-    """The code with which a job's ranks may start."""
-
-    digests: list[str] = field(default_factory=list)
-    """The digests of Seamark with which ranks may start; see ``code.py``."""
-    generation: int = -1
-    """The generation in which ``digests`` were accepted."""
-    new_keepers: bool = False
-    """The present restart also ends the fork servers and the TCPStore, so that all ranks get the installed Seamark."""
-    sources: Sources = field(default_factory=Sources)
 
 
 class Places(Struct):

@@ -90,9 +90,6 @@ PLACES = {
     "unopened": "data.unopened",
     "books": "data.books",
     "previous_runs": "data.previous_runs",
-    "code": "software.digests",
-    "code_generation": "software.generation",
-    "new_keepers": "software.new_keepers",
     "interruption": "restart.interruption",
     "drill": "restart.drill",
     "restore_errors": "restart.restore_errors",
@@ -169,9 +166,6 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     notes: list[str] = []
     disks: Disks = {}
     unread: str = ""
-    code: list[str] = []
-    code_generation: int = -1
-    new_keepers: bool = False
     started_placement: int = 0
     tracked: bool = False
     trainings: Trainings = {}
