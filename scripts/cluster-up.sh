@@ -33,7 +33,9 @@
 #
 # Daemons that run already are not changed, unless HOSTFILE has another head: then they start again for that one, and
 # the workers live on. For other changes, each host prints the commands that apply them. If a host fails, the script
-# stops the daemons that it started, and removes their settings.
+# stops the daemons that it started, and removes their settings. Their jobs are kept.
+#
+# All hosts need the same release of Seamark. Otherwise the script changes nothing.
 set -euo pipefail
 
 usage="usage: cluster-up.sh [--dry-run] [--no-boot] [--keys DIR | --insecure] [--heads N --database URL] HOSTFILE"
@@ -119,13 +121,21 @@ leave() { # index
     on_host "$1" "${leaves[$1]}"
 }
 
-# A mistake in the name of a new head must not end the daemons of a cluster that runs.
 check() { # index
-    on_host "$1" "${leaves[$1]% leave --for *} leave --help >/dev/null"
+    on_host "$1" "${leaves[$1]% leave --for *} --version"
 }
 
 checked() { # index, exit code
-    [[ $2 -eq 0 ]] || { enough=1 && echo "cluster-up.sh: ${hosts[$1]} failed with exit code $2" >&2; }
+    local release
+    release=$(sed -n 's/^seamark, version //p' <<<"$said")
+    if [[ $1 -eq 0 ]]; then
+        head_release=$release
+        # A mistake in the name of a new head must not end the daemons of a cluster that runs.
+        [[ $2 -eq 0 ]] || { enough=1 && echo "cluster-up.sh: ${hosts[$1]} failed with exit code $2" >&2; }
+    elif [[ $2 -eq 0 && $release != "$head_release" ]]; then
+        enough=78
+        echo "cluster-up.sh: ${hosts[$1]} has Seamark $release, but ${hosts[0]} has $head_release: install the same release on all hosts" >&2
+    fi
 }
 
 left() { # index, exit code
@@ -208,7 +218,7 @@ interrupted() { # exit code
     enough=$1 give_up_at=$((SECONDS + 60))
 }
 
-no_keys=254 up=0
+no_keys=254 up=0 head_release=""
 trap take_down EXIT
 trap 'interrupted 130' INT
 trap 'interrupted 143' TERM
@@ -231,6 +241,7 @@ if $dry_run; then
     [[ $boot == no-boot ]] || echo "# --boot makes systemd start the daemons at boot: conf/systemd/seamark.service"
 else
     [[ ${#hosts[@]} -eq 1 ]] || each_host check checked 0
+    [[ -n $enough || ${#hosts[@]} -eq 1 ]] || each_host check checked $(seq 1 $((${#hosts[@]} - 1)))
     [[ -z $enough ]] || exit "$enough"
     # All at the same time: a former head would restart the jobs of the hosts that it misses.
     [[ ${#hosts[@]} -eq 1 ]] || at_once=1024 each_host leave left "${!hosts[@]}"

@@ -1,8 +1,8 @@
 """The commands that ``scripts/cluster-up.sh`` and ``cluster-down.sh`` run on each host of a HOSTFILE.
 
 ``python -m seamarkd.cluster up NAME loopback|keys|insecure boot|no-boot [HEADS DATABASE] < HOSTFILE`` prints them: a
-fixed number of lines for each host, and no line is empty. Only the standard library is imported, as in
-``seamarkd.cluster.hostfile``.
+fixed number of lines for each host, and no line is empty. ``down NAME OPTION`` does the same for ``seamark down``. Only
+the standard library is imported, as in ``seamarkd.cluster.hostfile``.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ class Step:
     """The command that stops any daemons on the host that belong to a different head node."""
     up: str
     down: str
+    """The command that undoes ``up``. It keeps the jobs, which may be those from before an upgrade."""
     nodes: str
     """The space-separated node names of the host's agents."""
     key_files: str
@@ -126,16 +127,16 @@ def _step(host: Host, heads: list[str], peer: str, database: str, keys: bool, in
         destination=host.destination,
         leave=f"{_seamark(host)} leave --for {variables['COORDINATOR_ADDRESS']}{_config(host)}",
         up=f"env {assignments} {_seamark(host)} up --roles {roles}{agents} {lasting}{_config(host)}",
-        down=down_command(host),
+        down=down_command(host, "--keep-jobs", "--forget"),
         nodes=" ".join(host.nodes),
         key_files="all" if is_head else " ".join(f"{name}.key" for name in ["client", *host.nodes]),
         key_directory=directory,
     )
 
 
-def down_command(host: Host) -> str:
-    """The command that stops the daemons of a host, and removes what ``up`` has installed there."""
-    return f"{_seamark(host)} down --forget{_config(host)}"
+def down_command(host: Host, *options: str) -> str:
+    """The command that stops the daemons of a host."""
+    return f"{_seamark(host)} down {' '.join(options)}{_config(host)}"
 
 
 def _seamark(host: Host) -> str:
@@ -153,7 +154,7 @@ def main(arguments: list[str]) -> int:
     try:
         hostfile = parse(name, sys.stdin.buffer.read())
         if action == "down":
-            lines = [line for host in hostfile.hosts for line in (host.destination, down_command(host))]
+            lines = [line for host in hostfile.hosts for line in (host.destination, down_command(host, *options))]
         else:
             for note in hostfile.notes:
                 print(f"{program}: {note}", file=sys.stderr)

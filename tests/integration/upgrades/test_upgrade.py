@@ -1,120 +1,177 @@
-"""A suite that release 0.1.0 started goes on under this one: its daemons are replaced in turn while a job runs."""
+"""A cluster of the last release, on two hosts, is upgraded to this checkout under a running and a queued job."""
 
 from __future__ import annotations
 
 import json
-import os
-import shutil
+import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.checkout import ROOT
-from support.mixed_suites import skip_if_early_releases_cannot_run
-from support.released import export_source
-from support.standalone import TRAINING, Run, wait_for
+from seamark._protocol.releases import VERSION
+from seamarkd.agent.host.state_directory import JobRecord
+from seamarkd.common.json_records import from_json
+from support.checkout import PROGRAMS, ROOT
+from support.installations import Installation
+from support.loopback_hosts import TwoHosts, two_hosts
+from support.reference_runs import computed_once
+from support.released import released_wheel
+from support.standalone import descendants_of, standalone, wait_for
 
-pytestmark = [
-    pytest.mark.suite,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network with the release's own ports"),
-    pytest.mark.proof,
-]
+pytestmark = [pytest.mark.suite, pytest.mark.timeout(400)]
+
+LAST_RELEASE = "0.7.0"
+SCRIPT = PROGRAMS / "train_slowly.py"
+JOBS = ("running", "queued")
+DEADLINE = 150.0
 
 
-class Installation:
-    """One whose sources are replaced under daemons that run, on a network of its own."""
+def weights_in(output: str) -> list[str]:
+    return re.findall(r"weights (\[.*\])", output)
 
-    def __init__(self, home: Path, network: int) -> None:
-        self._home = home
-        self.prefix = ("nsenter", "--target", str(network), "--net")
-        sources = home / "source"
-        self.env = {
-            **{name: value for name, value in os.environ.items() if not name.startswith("SEAMARK_")},
-            "PYTHONPATH": f"{sources}/client:{sources}/daemons",
-            "XDG_RUNTIME_DIR": str(home / "run"),
-            "XDG_STATE_HOME": str(home / "state"),
-            "SEAMARK_AGENT_SLOTS": "3",
-        }
 
-    def install(self, sources: Path) -> None:
-        new = self._home / "new"
-        new.symlink_to(sources)
-        new.rename(self._home / "source")
-
-    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        command = [*self.prefix, sys.executable, "-m", "seamarkd.cli", *arguments]
-        return subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=60, check=False)
-
-    def command(self, *arguments: str) -> str:
-        done = self.call(*arguments)
-        assert done.returncode == 0, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
-
-    def status(self) -> dict[str, Any]:
-        return dict(json.loads(self.call("status", "--json").stdout))
+def names_both_releases(output: str) -> bool:
+    return any(LAST_RELEASE in line and VERSION in line for line in output.splitlines())
 
 
 @pytest.fixture
-def installation(tmp_path: Path) -> Iterator[Installation]:
-    skip_if_early_releases_cannot_run()
-    export_source("0.1.0", tmp_path / "release")
-    script = "ip link set lo up && echo ready && exec sleep infinity"
-    network = subprocess.Popen(["unshare", "--net", "sh", "-c", script], stdout=subprocess.PIPE, text=True)
-    assert network.stdout is not None
-    assert network.stdout.readline() == "ready\n"
-    made = Installation(tmp_path, network.pid)
-    made.install(tmp_path / "release")
-    try:
-        yield made
-    finally:
-        subprocess.run(
-            [*made.prefix, sys.executable, "-m", "seamarkd.cli", "down"], env=made.env, capture_output=True, check=False
-        )
-        network.kill()
-        network.wait()
+def torchruns_weights(tmp_path_factory: pytest.TempPathFactory) -> str:
+    def train(directory: Path) -> str:
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+        command = [*torchrun, "--nproc-per-node", "2", str(SCRIPT), str(directory)]
+        (weights,) = weights_in(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
+        return weights
+
+    return computed_once(tmp_path_factory, "slow-training", train)
 
 
-@pytest.mark.timeout(400)  # two minutes where others use the processors, too
-def test_a_running_suite_outlives_the_upgrade(installation: Installation, tmp_path: Path) -> None:
-    assert "tcp://127.0.0.1:29712" in installation.command("up")
-    script = shutil.copy(TRAINING, tmp_path / "train.py")
-    run = Run(
-        tmp_path,
-        *("--nproc-per-node", "2"),
-        env=installation.env,
-        prefix=installation.prefix,
-        script=Path(script),
-        quiet=False,
-        arguments=("--out", str(tmp_path / "out"), "--steps", "1000000", "--pause", "0.05"),
-    )
-    try:
-        run.wait_step(1, 5, 0)
-        installation.install(ROOT)
-        for role in ("agent", "lighthouse", "coordinator"):
-            installation.command("restart", role)
-            wait_for("a healthy suite", lambda: installation.status()["code"] == 0)
-            run.wait_step(1, run.reports(1)[-1]["step"] + 5, 0)
-        victim = run.pid(1)
-        run.kill(1)
-        # Iteration 100 is the first one after a restart of all processes.
-        run.wait_step(0, 0, 100)
-        assert run.wait_step(1, 0, 100)["pid"] != victim
-        assert "note: Seamark was upgraded" in run.text()
-        second = tmp_path / "second.py"
-        second.write_text("print('ran')")
-        options = ("--preload", "none", "--restart-policy", "any-failed", "--log-dir", str(tmp_path / "second"))
-        installation.command("run", "--name", "second", *options, str(second))
-        assert (tmp_path / "second/rank_0.log").read_text() == "ran\n"
-        installation.command("down", "--keep-jobs")
-        # It asks on the ports of the release for as long as it lives.
-        run.process.kill()
-        assert f"ipc://{tmp_path}/run/seamark/suite/coordinator" in installation.command("up")
-        pids = {report["pid"] for report in run.reports(0)}
-        wait_for("the job to go on", lambda: run.reports(0)[-1]["pid"] not in pids)
-        assert "stopping job job" in installation.command("down")
-    finally:
-        run.close()
+class Cluster:
+    """Two hosts with one slot each. They share an installation, which begins with the last release."""
+
+    def __init__(self, home: Path, hosts: TwoHosts) -> None:
+        self.home = home
+        self.hosts = (hosts.head, hosts.other)
+        self.installation = Installation(home / "v", released_wheel(LAST_RELEASE))
+        self.env = hosts.env | {"PATH": f"{home / 'v/bin'}:{hosts.env['PATH']}"}
+        (home / "hostfile").write_text(f"{hosts.head} slots=1 node=first\n{hosts.other} slots=1 node=second\n")
+
+    def call(self, *command: str, succeeds: bool = True) -> str:
+        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=DEADLINE, check=False)
+        assert (done.returncode == 0) == succeeds, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    def seamark(self, *arguments: str, host: int = 0, succeeds: bool = True) -> str:
+        return self.call("ssh", self.hosts[host], shlex.join(["seamark", *arguments]), succeeds=succeeds)
+
+    def up(self) -> None:
+        keys = str(self.home / "keys")
+        self.call(str(ROOT / "scripts/cluster-up.sh"), "--no-boot", "--keys", keys, str(self.home / "hostfile"))
+
+    def down(self, *options: str) -> None:
+        self.call(str(ROOT / "scripts/cluster-down.sh"), *options, str(self.home / "hostfile"))
+
+    def submit(self, stack: ExitStack, name: str) -> None:
+        options = ["--name", name, "--nnodes", "2", "--max-restarts", "0", "--log-dir", str(self.home / name / "logs")]
+        options += ["--auto-resume", "--checkpoint-dir", str(self.home / name / "saved")]
+        command = shlex.join(["exec", "seamark", "run", *options, str(SCRIPT), str(self.home / "hurry")])
+        with (self.home / f"{name}.out").open("w") as output:
+            ssh = ["ssh", self.hosts[0], command]
+            terminal = stack.enter_context(subprocess.Popen(ssh, env=self.env, stdout=output, stderr=output))
+        stack.callback(terminal.kill)
+
+    def jobs(self) -> dict[str, dict[str, Any]]:
+        status = json.loads(self.call("ssh", self.hosts[0], "seamark status --json 2>/dev/null || true"))
+        return {job["job"]: job for job in status["coordinator"]["jobs"]}
+
+    def output(self, name: str) -> str:
+        """What rank 0 of a job has printed in all its attempts."""
+        return "".join(path.read_text() for path in (self.home / name / "logs").rglob("rank_0*.log"))
+
+    def log(self, program: str, host: int = 0) -> str:
+        return (self.home / "hosts" / self.hosts[host] / f"state/seamark/log/{program}.log").read_text()
+
+    def finish(self, weights: str) -> None:
+        """Brings the new release up. Both jobs make each step once, and the running one restarts once."""
+        (self.home / "hurry").touch()
+        self.up()
+        for name in JOBS:
+            self.seamark("run", "--attach", name)
+            output = self.output(name)
+            assert weights_in(output) == [weights]
+            assert sorted(map(int, re.findall(r"made step (\d+)", output))) == list(range(400))
+        jobs = self.jobs()
+        assert [jobs[name]["generation"] for name in JOBS] == [1, 0]
+        assert [jobs[name]["process_restarts"] for name in JOBS] == [0, 0]
+        self.down()
+
+
+@contextmanager
+def busy_cluster(home: Path) -> Iterator[Cluster]:
+    """A cluster of the last release, on which one job trains and another one waits."""
+    with two_hosts(home) as hosts, ExitStack() as stack:
+        cluster = Cluster(home, hosts)
+        cluster.up()
+        cluster.submit(stack, "running")
+        wait_for("some steps", lambda: "made step 3" in cluster.output("running"), DEADLINE)
+        cluster.submit(stack, "queued")
+        wait_for("the second job", lambda: "queued" in cluster.jobs(), DEADLINE)
+        assert cluster.jobs()["queued"]["state"] == "PENDING"
+        yield cluster
+
+
+@pytest.fixture
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A short path, because it will have sockets."""
+    return tmp_path_factory.mktemp("u")
+
+
+def test_jobs_survive_if_the_cluster_goes_down_before_the_installation(
+    home: Path, wheel: Path, torchruns_weights: str
+) -> None:
+    with busy_cluster(home) as cluster:
+        cluster.down("--keep-jobs")
+        cluster.installation.install(wheel)
+        cluster.finish(torchruns_weights)
+
+
+def test_jobs_survive_if_the_installation_comes_first(home: Path, wheel: Path, torchruns_weights: str) -> None:
+    with busy_cluster(home) as cluster:
+        cluster.installation.install(wheel)
+        for command in (["status"], ["run", str(SCRIPT)], ["cancel", "running"], ["down"]):
+            said = cluster.seamark(*command, succeeds=False)
+            assert names_both_releases(said), said
+        cluster.down("--keep-jobs")
+        stopped = re.findall(r"stopped: (\S+)", cluster.log("supervisord"))
+        assert stopped == ["coordinator", "agent-0", "lighthouse"], "no job may be moved to the other host"
+        cluster.finish(torchruns_weights)
+
+
+def test_new_agents_let_the_ranks_of_the_last_release_save(home: Path, wheel: Path, torchruns_weights: str) -> None:
+    with busy_cluster(home) as cluster:
+        cluster.installation.install(wheel)
+        for host in cluster.hosts:
+            (path,) = (home / "hosts" / host).glob("state/seamark/agents/*/jobs/running.json")
+            assert len(from_json(path.read_bytes(), JobRecord).job.workers) == 1
+        for host in range(2):
+            cluster.seamark("restart", "agent", host=host)
+
+        def are_refused() -> bool:
+            return all(names_both_releases(cluster.log("agent-0", host)) for host in range(2))
+
+        wait_for("both agents to name the releases", are_refused, DEADLINE)
+        assert not descendants_of(f"{home}/hosts/{cluster.hosts[0]}/run/seamark/agent-0/keeper-")
+        cluster.down("--keep-jobs")
+        cluster.finish(torchruns_weights)
+
+
+def test_a_job_whose_interpreter_has_another_release_is_refused(home: Path) -> None:
+    python = Installation(home / "v", released_wheel(LAST_RELEASE)).python
+    with standalone(home, "--python", python, "--preload", "none", script=SCRIPT) as run:
+        assert run.finish() == 1, run.text()
+        assert f"{python} has Seamark {LAST_RELEASE}, but the daemons run {VERSION}" in run.text()

@@ -23,6 +23,7 @@ echo "$2" >>commands
 case $2 in
     *" up "*) [[ ! -e up ]] || echo "already running: supervisord, pid 7"; touch up ;;
     *" down"*) rm -f up ;;
+    *" --version") echo "seamark, version $(cat release 2>/dev/null || echo 1.0)" ;;
     umask*) cat >keys.tar ;;
 esac
 """
@@ -92,6 +93,25 @@ def test_dry_run_prints_every_step_and_runs_none(cluster: Cluster) -> None:
     assert list(cluster.hosts.iterdir()) == []
 
 
+def test_down_that_keeps_the_jobs_begins_with_the_head_and_keeps_the_settings(cluster: Cluster) -> None:
+    assert cluster.run("up").returncode == 0
+    done = cluster.run("down", "--keep-jobs")
+    assert done.returncode == 0, done.stderr
+    first, *others = done.stdout.splitlines()
+    assert first == "+ ssh localhost seamark down --keep-jobs"
+    assert sorted(others) == [f"+ ssh {host} seamark down --keep-jobs" for host in ("127.0.0.2", "127.0.0.3")]
+    assert cluster.up() == []
+
+
+def test_hosts_with_different_releases_are_refused_before_anything_changes(cluster: Cluster) -> None:
+    (cluster.hosts / "127.0.0.3").mkdir()
+    (cluster.hosts / "127.0.0.3/release").write_text("2.0")
+    done = cluster.run("up")
+    assert done.returncode == 78
+    assert "127.0.0.3 has Seamark 2.0, but localhost has 1.0" in done.stderr
+    assert {path.read_text() for path in cluster.hosts.glob("*/commands")} == {"seamark --version\n"}
+
+
 def test_up_and_down_are_idempotent(cluster: Cluster) -> None:
     for _ in range(2):
         done = cluster.run("up")
@@ -114,7 +134,7 @@ def test_a_failed_host_takes_down_what_this_call_brought_up_and_no_more(cluster:
     assert f"127.0.0.3 failed with exit code {code}" in done.stderr
     assert ("was interrupted while it started" in done.stderr) == (code == "255")
     assert cluster.up() == ["localhost"]
-    assert (cluster.hosts / "127.0.0.2/commands").read_text().splitlines()[-1] == "seamark down --forget"
+    assert (cluster.hosts / "127.0.0.2/commands").read_text().splitlines()[-1] == "seamark down --keep-jobs --forget"
 
 
 def follows_another_head(cluster: Cluster) -> None:
@@ -141,7 +161,7 @@ def test_hosts_go_back_to_their_former_head_if_the_new_one_does_not_start(cluste
     (cluster.hosts / "localhost/refuses").touch()
     assert cluster.run("up").returncode == 1
     commands = (cluster.hosts / "127.0.0.2/commands").read_text().splitlines()
-    assert commands == ["seamark leave --for tcp://localhost:29712", "seamark up"]
+    assert commands == ["seamark --version", "seamark leave --for tcp://localhost:29712", "seamark up"]
 
 
 def test_a_failed_host_takes_down_no_host_that_follows_a_new_head(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import psutil
 
+from seamark._protocol.interfaces import each_address
 from seamark._protocol.messages import CoordinatorStatus, JobStatus, StatusRequest, StopJob
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.checks.config_mismatch import unix_addresses
@@ -22,7 +23,14 @@ from seamarkd.cli.suite.programs import (
     refuse_other_supervisor,
     settings_of_running,
 )
-from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
+from seamarkd.cli.suite.supervisor import (
+    NotRunningError,
+    Program,
+    SocketRemovedError,
+    Supervisor,
+    SupervisorRefusedError,
+    supervisor_of,
+)
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
@@ -46,7 +54,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
     \b
     Examples:
       seamark down                 ends the jobs, then the daemons
-      seamark down --keep-jobs     before a reboot: the jobs continue after the next seamark up
+      seamark down --keep-jobs     before a reboot or an upgrade: the jobs continue after the next seamark up
 
     \b
     Exit codes:
@@ -66,6 +74,8 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
             elif not keep_jobs and settings.guest:
                 with contextlib.suppress(UnreachableError):  # the jobs end with the agent
                     _stop_all(settings, no_save=no_save)
+            elif coordinators and len(each_address(settings.coordinator.address)) == 1:
+                _suspend_jobs(supervisor, coordinators[0])
             pid = supervisor.shut_down_and_wait(DOWN_TIMEOUT)
             result = f"stopped: supervisord, pid {pid}, and its programs"
         except NotRunningError:
@@ -74,7 +84,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
         # Ranks without an agent: their daemons were killed, or have lost all their files.
         jobs: set[str] = set()
         for orphans in without_agents(run):
-            jobs |= orphans.stop(orphans.time_to_stop())
+            jobs |= orphans.stop()
         if jobs:
             result = result or "no daemon is running"
             result += f"; stopped jobs without a daemon, which the next seamark up continues: {', '.join(sorted(jobs))}"
@@ -82,6 +92,16 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
     if forgets:
         forget(stop=True)
     return 0
+
+
+def _suspend_jobs(supervisor: Supervisor, coordinator: Program) -> None:
+    """Stops the only head's coordinator, which makes the ranks on all hosts save at once.
+
+    supervisord would stop this host's agent first, and the coordinator would restart its jobs on the other hosts.
+    """
+    # The coordinator may have ended. Without supervisord's socket, the jobs save when their agents stop.
+    with contextlib.suppress(SupervisorRefusedError, SocketRemovedError):
+        supervisor.stop(coordinator)
 
 
 def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> None:
