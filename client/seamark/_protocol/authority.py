@@ -101,7 +101,9 @@ _OF_A_NODE = _TO_GROUPS | frozenset[type[Message]]({Beat, LastQuorum, MemberLost
 """Message types sent from agents to the lighthouse."""
 _OF_REPLICAS = frozenset[type[Message]]({ReplicaBeat, ReplicaJoin, ReplicaLeave, ReplicaWithdraw})
 """Message types sent from managers of replica groups to the lighthouse."""
-_TO_OWN_AGENT = frozenset({AbortJob, MemberStuck, RankLaunched, RankReport, SharedState, Timeline, WorkerHello})
+_TO_OWN_AGENT = frozenset[type[Message]](
+    {AbortJob, MemberStuck, RankLaunched, RankReport, SharedState, Timeline, WorkerHello}
+)
 _OF_SHARDS = frozenset[type[Message]](
     {
         CheckpointShard,

@@ -122,7 +122,7 @@ class Shards:
     def _wait_for_shards(self) -> list[Shard]:
         if self.finished:
             return []
-        answer = self._line.ask(LeaseShard, exact=True, most=self._most)
+        answer = self._line.ask(LeaseShard, most=self._most)
         if answer.kind == "drain":
             log.warning("this process gets no more shards: %s", answer.reason)
             raise SystemExit(PREEMPTED_EXIT_CODE)
@@ -165,7 +165,6 @@ class Shards:
             lease_id=shard.lease_id,
             digest=digest,
             more=shard is self.current and not self._leased,
-            exact=True,
         )
         self._leased.extend(self._shards(answer))
         self.finished = self.finished or answer.kind == "done"
@@ -200,7 +199,6 @@ class Shards:
                 lease_id=first.lease_id,
                 digest=digest,
                 more=most > 0,
-                exact=True,
                 most=max(1, most),
                 others=[CompletedShard(shard.number, shard.lease_id, text) for shard, text in others],
             )

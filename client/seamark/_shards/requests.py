@@ -95,7 +95,7 @@ class Line:
         """
         with self._lock:
             if self._lease is None:
-                self._lease = self._new_request(LeaseShard, after=after, exact=True)
+                self._lease = self._new_request(LeaseShard, after=after)
             answer = self._exchange(self._lease, ShardAnswer, patience)
             if answer is None:
                 return None

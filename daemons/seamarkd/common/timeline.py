@@ -172,16 +172,16 @@ def outcome(incident: Incident) -> list[tuple[str, str]]:
     at = f"step {step}" if step > 0 else ""
     state = (": " if len(state_sources(incident)) > 1 else " ").join(filter(None, (at, origin)))
     if measured := _pause_by_ranks(incident):
-        paused = f"{in_words(measured)} from the last step to the next one"
+        paused = f"{format_duration(measured)} from the last step to the next one"
     elif incident.longest_pause:
         paused = f"about {seconds:.0f} s from the last step that the coordinator knew of to the next one"
     else:
-        paused = f"{in_words(seconds)} from the failure to the next step" if seconds and incident.closed else ""
+        paused = f"{format_duration(seconds)} from the failure to the next step" if seconds and incident.closed else ""
     facts = [("state", ", ".join(filter(None, (state, repeated(incident))))), ("pause", paused)]
     return [(name, text) for name, text in facts if text]
 
 
-def in_words(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Formats a duration, for example ``84 ms`` or ``12.3 s``."""
     return f"{seconds * 1e3:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs
 
-from msgspec.structs import replace
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.middleware import Middleware
@@ -108,7 +107,7 @@ class Pages:
             members, about = coordinator.members.get(name, []), coordinator.details.get(name, about)
         every_rank = "all" in request.query_params
         view = job_view(
-            replace(details.status, slowness=about.slowness),
+            details.status,
             details.incidents,
             members,
             self._suite.unix_time,

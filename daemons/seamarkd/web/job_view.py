@@ -19,7 +19,7 @@ from seamark._protocol.messages import (
 )
 from seamarkd.common.detectors import is_bad_step, is_planned
 from seamarkd.common.jobs import first_line
-from seamarkd.common.timeline import cost, in_words, outcome, pause, segments, total
+from seamarkd.common.timeline import cost, format_duration, outcome, pause, segments, total
 from seamarkd.views.activity import KINDS_OF_RESTARTS, activity_of
 from seamarkd.views.checks import counts_line, suspect_lines
 from seamarkd.views.failures import (
@@ -264,11 +264,11 @@ def _incident(incident: Incident, at: float | None) -> IncidentView:
         also=[describe(*others) for others in grouped(further_failures(incident))],
         consequences=consequences[:CONSEQUENCES_SHOWN],
         more_consequences=len(consequences[CONSEQUENCES_SHOWN:]),
-        duration=in_words(seconds) if rows else "",
+        duration=format_duration(seconds) if rows else "",
         cost=cost(incident) if rows and stamps else "",
         is_over=len(stamps) >= len(incident.members) and all(times.first_step >= 0 for times in stamps.values()),
         followed=what_followed(incident),
         outcome=outcome(incident),
-        pause=in_words(paused) if (paused := pause(incident) or seconds) else "",
+        pause=format_duration(paused) if (paused := pause(incident) or seconds) else "",
         phases=phases,
     )

@@ -254,7 +254,7 @@ class SuiteView:
     async def accounts(self, since: float) -> Accounts:
         """Fetches the time accounting records from the Unix time ``since`` onwards.
 
-        May raise ``RefusedError`` or ``UnreachableError``. A coordinator of an earlier release does not respond.
+        May raise ``RefusedError`` or ``UnreachableError``.
         """
 
         async def ask() -> Accounts:

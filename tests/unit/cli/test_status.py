@@ -10,7 +10,10 @@ from rich.console import Console
 
 from seamark._protocol.messages import (
     RANKS,
+    JobDetails,
     NodeStatus,
+    Note,
+    Slowness,
 )
 from seamarkd.cli.show.status import as_data, unfolded, without_clocks
 from seamarkd.cli.show.status_tables import draw
@@ -70,6 +73,14 @@ def test_replica_groups_are_shown_with_their_quorum_and_the_failed_ones_first() 
     ]
     assert "left  " in drawn(coordinator(), lighthouse(replicas(replica_lost("left"))))
     assert "and 6 more" in drawn(coordinator(), lighthouse(replicas(replica_lost(), count=25)))
+
+
+def test_the_json_output_has_the_keys_that_the_message_does_not_repeat() -> None:
+    slow = replace(job(), slowness=Slowness(2.0, 0.0, 1.0), last_lines=[Note("step 7 is saved")])
+    answers = (replace(coordinator(slow), details={"j": JobDetails()}), lighthouse())
+    data = as_data(*answers, assess(*answers))["coordinator"]
+    assert data["jobs"][0]["saved"] == "step 7 is saved"
+    assert data["details"]["j"]["slowness"] == data["jobs"][0]["slowness"] is not None
 
 
 def test_replica_groups_are_in_the_json_output() -> None:

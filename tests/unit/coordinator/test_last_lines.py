@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from seamark._protocol.messages import (
@@ -115,11 +114,6 @@ def test_the_last_save_is_shown_until_it_is_complete() -> None:
     assert progress_line(status(bench.job, 0.0), "").plain.endswith("is saving step 20 to /d; Ctrl-C skips the wait")
     tell(bench, [SaveReport("/d", 20)])
     assert status(bench.job, 0.0).sentence == "stops the workers"
-
-
-def test_an_earlier_release_can_not_take_the_beginning_of_a_save_for_its_end() -> None:
-    with pytest.raises(msgspec.DecodeError):
-        msgspec.json.decode(msgspec.json.encode(LAST), type=SaveReport)
 
 
 def test_the_command_is_quoted_and_has_no_secret() -> None:

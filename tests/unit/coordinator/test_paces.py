@@ -31,7 +31,7 @@ def started(nodes=5, **changes):
 def test_without_the_option_a_slow_host_is_only_named():
     cluster, job = started()
     train(cluster, job, 1_000, lambda slot: slot.node == "n1")
-    found = cluster.core.status(cluster.now, 1).details["job"].slowness
+    found = cluster.core.status(cluster.now, 1).jobs[0].slowness
     assert (found.node, found.host_is_suspect, cluster.quarantined) == ("n1", True, set())
 
 

@@ -63,7 +63,7 @@ def test_the_cure_keeps_what_the_job_already_leaves_out() -> None:
     saved, cure, *_ = with_cures([Note("step 45 is saved"), GOES_ON], suspicion)
     assert saved.text == "step 45 is saved"
     assert cure.options == ("--env", "SEAMARK_LEAVE_OUT=outputs,files['a b']")
-    assert shlex.split(cure.text.partition(RUN_WITH)[2]) == list(cure.options), "older commands read them there"
+    assert shlex.split(cure.text.partition(RUN_WITH)[2]) == list(cure.options), "the text suggests the same"
 
 
 @pytest.mark.parametrize(

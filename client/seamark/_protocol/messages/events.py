@@ -196,8 +196,7 @@ class Snapshot(Message, frozen=True):
     """A job as of event ``sequence``: its failures, last quorums, completion and groups.
 
     ``replica_quorums``: the last ones that differ from the quorum before. ``repeats``: the runs of the others.
-    ``times``: those of the events without a time of their own. An event can't gain a field, because it also goes to
-    subscribers of release 0.1.0.
+    ``times``: those of the events without a time of their own.
     """
 
     type_id = 35

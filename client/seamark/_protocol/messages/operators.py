@@ -302,7 +302,7 @@ class NodeStatus(Part, frozen=True):
     refused_ago: dict[str, float] = {}
     """Seconds since each counter in ``refused`` last increased."""
     software: Short = ""
-    """The agent's release; empty for release 0.1.0."""
+    """The agent's release and revision."""
     state: Short = ""
     """up, draining, drained, unhealthy, quarantined, lost or left; empty if the node has no record."""
     reason: Remark = ""
@@ -398,7 +398,6 @@ class JobDetails(Part, frozen=True):
     holders: list[SlotHolder] = []
     finished: list[Name] = []
     """Members of a running job that have ended and are not missed."""
-    slowness: Slowness | None = None
 
 
 class HeadStatus(Part, frozen=True):

@@ -124,10 +124,7 @@ AnyReport = (
 
 
 class RankReport(Message, frozen=True):
-    """Carries one report, whose field ``type`` names its kind. It is sent once, and only the agent acknowledges it.
-
-    Releases up to 0.6.0 get and send it in another form (``legacy.py``).
-    """
+    """Carries one report, whose field ``type`` names its kind. It is sent once, and only the agent acknowledges it."""
 
     type_id = 130
     direction = "worker -> agent -> coordinator"

@@ -108,16 +108,14 @@ class OpenShards(ShardRequest, frozen=True):
 class LeaseShard(ShardRequest, frozen=True):
     """A consumer asks for a shard; if it holds one already, it gets that again.
 
-    To read ahead, a consumer names its latest lease in ``after``, and gets another one in addition. ``exact``: the
-    lease may have ``samples``, ``resumed_from`` and ``left_out``, which release 0.1.0 refuses. ``most``: the maximum
-    number of leases that may come at once, if they are ready.
+    To read ahead, a consumer names its latest lease in ``after``, and gets another one in addition. ``most``: the
+    maximum number of leases that may come at once, if they are ready.
     """
 
     type_id = 81
     direction = "worker -> agent -> coordinator"
     answer = "ShardAnswer"
     after: Count = 0
-    exact: bool = False
     most: Count = 1
 
 
@@ -132,7 +130,7 @@ class CompletedShard(Part, frozen=True):
 class CompleteShard(ShardRequest, frozen=True):
     """A consumer has finished a shard. With ``more`` the answer brings the next one, if one is ready.
 
-    ``digest``: of the result. ``exact`` and ``most``: as in ``LeaseShard``. ``others`` are done as well, and recorded
+    ``digest``: of the result. ``most``: as in ``LeaseShard``. ``others`` are done as well, and recorded
     in the same transaction.
     """
 
@@ -143,7 +141,6 @@ class CompleteShard(ShardRequest, frozen=True):
     lease_id: Count
     digest: Short = ""
     more: bool = False
-    exact: bool = False
     most: Count = 1
     others: list[CompletedShard] = []
 
@@ -330,7 +327,7 @@ class ShardDecision(Part, frozen=True):
     action: Short
     reason: Text
     unix: float = -1.0
-    """The Unix time of the decision, or a negative value if release 0.1.0 made it."""
+    """The Unix time of the decision, or a negative value if it is not known."""
 
 
 class Decisions(Message, frozen=True):

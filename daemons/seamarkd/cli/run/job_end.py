@@ -30,7 +30,7 @@ class Command:
         """Whether Seamark has this flag. The script may have one of the same name."""
         return flag in self.argv[: self._script_at]
 
-    def without(self, flags: Sequence[str]) -> str:
+    def line_without_flags(self, flags: Sequence[str]) -> str:
         """Returns the line without these flags of Seamark; empty if it should not be shown."""
         own = [word for word in self.argv[: self._script_at] if word not in flags]
         return command_line([*own, *self.argv[self._script_at :]])
@@ -95,7 +95,7 @@ def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> li
         advice += " once the cause is fixed"
     if note.code == messages.RESUME_IF_LOADED:
         advice += ", if the script loads that state"
-    line = command.without(list(left_out)) if command else ""
+    line = command.line_without_flags(list(left_out)) if command else ""
     return [
         f"{advice}, run: {line}" if line else f"{advice}, run the job's command again",
         *(f"leave out {flag}, which {effect}" for flag, effect in left_out.items()),

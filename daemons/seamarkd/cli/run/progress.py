@@ -21,7 +21,7 @@ from seamark._protocol.messages import (
 )
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
-from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
+from seamarkd.common.timeline import format_duration, pause, repeated_steps, restored_step
 from seamarkd.views.activity import ROUTINE, activity_of, restarts_in_words
 from seamarkd.views.checks import counts_line, verdict_line
 from seamarkd.views.text import styled
@@ -153,7 +153,7 @@ class Recoveries:
         # The time of the repeated steps is an estimate, which a slow phase of the job can make too high.
         if not 0 < self._lost <= running_for:
             return ""
-        return f"lost {'at least ' if self._measured < restarts else ''}{in_words(self._lost)}"
+        return f"lost {'at least ' if self._measured < restarts else ''}{format_duration(self._lost)}"
 
     def observe(self, status: JobStatus) -> None:
         """Records new restarts, and measures the average step time between restarts."""
@@ -279,9 +279,11 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
         resumed = f"{resumed} without the lost ranks" if step >= 0 else "continued without the lost ranks"
     may_be_more = is_lower_bound(incident)
     if steps <= 0:
-        return f"{resumed}; lost {in_words(paused)}" + (", plus any steps that it repeats" if may_be_more else "")
-    parts = f"a pause of {in_words(paused)} and {'at least ' if may_be_more else ''}{counted(steps, 'repeated step')}"
-    total = f"about {in_words(paused + steps * step_seconds)}: " if step_seconds > 0 else ""
+        more = ", plus any steps that it repeats" if may_be_more else ""
+        return f"{resumed}; lost {format_duration(paused)}{more}"
+    at_least = "at least " if may_be_more else ""
+    parts = f"a pause of {format_duration(paused)} and {at_least}{counted(steps, 'repeated step')}"
+    total = f"about {format_duration(paused + steps * step_seconds)}: " if step_seconds > 0 else ""
     return f"{resumed}; lost {total}{parts}"
 
 

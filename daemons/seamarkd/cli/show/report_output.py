@@ -18,7 +18,7 @@ from seamark._base.shortening import listed
 from seamark._protocol.messages import DIFFERS, FaultCost
 from seamarkd.common.counts import counted
 from seamarkd.common.json_records import with_all_fields
-from seamarkd.common.timeline import in_words
+from seamarkd.common.timeline import format_duration
 from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, grouped, newest, total
 from seamarkd.views.checks import counts_line
 from seamarkd.views.text import date_and_time, printable
@@ -87,7 +87,7 @@ def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
         cause = f"{fault.cause} ({fault.count} times)" if fault.count > 1 else fault.cause
         steps = str(fault.steps) if fault.steps >= 0 else "?"
         cells = (date_and_time(fault.at), cause, fault.host or UNKNOWN, rank, amount(fault.rank_seconds), steps)
-        paused, source = in_words(fault.pause) if fault.pause else "?", fault.state_source or "?"
+        paused, source = format_duration(fault.pause) if fault.pause else "?", fault.state_source or "?"
         table.add_row(*map(printable, [*cells, *compress([paused, source], [has_pauses, has_sources])]))
     return table
 

@@ -157,8 +157,11 @@ def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus |
 
 
 def _coordinator_as_data(coordinator: CoordinatorStatus) -> dict[str, Any]:
+    """The coordinator's answer, with the keys that only the JSON has: ``saved`` and a second ``slowness``."""
     data: dict[str, Any] = with_all_fields(coordinator)
     for job in data["jobs"]:
+        if job["job"] in data["details"]:
+            data["details"][job["job"]]["slowness"] = job["slowness"]
         job["saved"] = "\n".join(line["text"] for line in job["last_lines"])
     return data
 

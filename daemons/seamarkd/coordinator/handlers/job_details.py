@@ -29,8 +29,7 @@ def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
 
 
 def _details(job: Job) -> JobDetails:
-    slowness = job.pace.slowness if job.state == "RUNNING" else None
-    return JobDetails(job.origin.submitter, job.origin.began_at, finished=_finished(job), slowness=slowness)
+    return JobDetails(job.origin.submitter, job.origin.began_at, finished=_finished(job))
 
 
 def _finished(job: Job) -> list[str]:

@@ -61,7 +61,7 @@ from seamarkd.coordinator.model.nodes.quarantine import (
 )
 
 CHECKED_WITHIN = 300.0
-"""Seconds after a fault within which a failed health check is taken as its cause. Older agents check once a minute."""
+"""Seconds after a fault within which a failed health check is taken as its cause."""
 SAME_FAULT = 60.0
 """Seconds within which hardware symptoms of several ranks in one iteration count as a single host fault."""
 LONGEST_DRAIN_REASON = 200

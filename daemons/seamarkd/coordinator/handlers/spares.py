@@ -40,7 +40,7 @@ class Spares:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._able: dict[str, bytes] = {}
-        """By node: the route of the agent that has reported last. Agents of earlier releases send no report."""
+        """By node: the route of the agent that has reported last."""
         self._introduced: set[str] = set()
         """Nodes whose next report shows which orders have reached them."""
         self._staying: dict[str, list[str]] = {}

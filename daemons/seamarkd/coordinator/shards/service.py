@@ -288,7 +288,7 @@ class JobShards:
         return leases
 
     def _leased(self, ledger: Ledger, request: LeaseShard | CompleteShard, leases: list[Lease]) -> ShardAnswer:
-        first, *further = [_lease_message(ledger, lease, exact=request.exact) for lease in leases]
+        first, *further = [_lease_message(ledger, lease) for lease in leases]
         return replace(self._answer(request, "leased", first), further=further)
 
     def _stale(
@@ -473,7 +473,7 @@ def _rank(member: str) -> tuple[int, str]:
     return (int(rank) if rank.isdecimal() else 0, member)
 
 
-def _lease_message(ledger: Ledger, lease: Lease, *, exact: bool) -> ShardLease:
+def _lease_message(ledger: Ledger, lease: Lease) -> ShardLease:
     """The lease for its consumer. With ``exact``, the consumer can resume within a batch."""
     account = ledger.account(lease.shard)
     return ShardLease(
@@ -484,7 +484,7 @@ def _lease_message(ledger: Ledger, lease: Lease, *, exact: bool) -> ShardLease:
         progress=account.progress,
         skip=account.skip.copy(),
         batch_size_scale=account.budgets.batch_size_scale,
-        samples=account.samples if exact else 0,
-        resumed_from=account.checkpointed_under if exact else 0,
-        left_out=account.left_out.copy() if exact else [],
+        samples=account.samples,
+        resumed_from=account.checkpointed_under,
+        left_out=account.left_out.copy(),
     )

@@ -541,13 +541,13 @@ def test_samples_that_crash_two_processes_are_skipped_by_position() -> None:
     made = bench(Dataset("set", 20, 10, shuffle_seed=3), ranks=1)
     for process in ("p0", "p1"):
         crashed(made, process, 4, 8)
-    lease = made.lease(0, exact=True)
+    lease = made.lease(0)
     assert (lease.skip, lease.left_out) == ([1], [LeftOut(1, 4, 8)])
     numbers = ", ".join(map(str, shuffled(4, 8, 20, 3, 0)))
     assert f"batches left out: shard 0 batch 1 (samples {numbers})" in made.shards.summary()
     made.restart()
     again = made.lease(0)
-    assert (again.skip, again.left_out) == ([1], []), "who does not ask for places would refuse them"
+    assert (again.skip, again.left_out) == ([1], [LeftOut(1, 4, 8)])
 
 
 def test_a_shard_of_which_every_sample_is_bad_is_not_done() -> None:

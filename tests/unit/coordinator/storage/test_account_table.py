@@ -1,4 +1,4 @@
-"""The accounts in both databases: a year of them, within a limit, and release 0.1.0 leaves them alone."""
+"""The accounts in both databases: a year of them, within a limit."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ def test_a_database_of_another_version_is_refused(tmp_path: Path) -> None:
         Database(tmp_path / "m.db")
 
 
-def test_an_unreadable_job_of_a_newer_release_is_an_error_but_an_unreadable_incident_is_skipped(tmp_path: Path) -> None:
+def test_an_unreadable_job_is_an_error_but_an_unreadable_incident_is_skipped(tmp_path: Path) -> None:
     with Database(tmp_path / "m.db") as database:
         database.commit([Persist(record(), (incident(1), incident(2)))])
 

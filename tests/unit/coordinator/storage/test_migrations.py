@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from seamark._auto.record import names
 from seamark._objects.mount import Mount
 from seamark._protocol import cause_codes, messages
 from seamark._protocol.messages import Incident, Note, RankPlace
@@ -353,3 +354,8 @@ def test_an_idle_timeout_of_none_still_turns_off_all_three_timeouts() -> None:
     spec = json.loads(to_json(record().spec)) | {"env": {"SEAMARK_IDLE_TIMEOUT": "none"}}
     job, _ = upgraded(spec=spec)
     assert job.spec.env == {f"SEAMARK_{name}_TIMEOUT": "none" for name in ("DEADLOCK", "WAIT", "STEP")}
+
+
+def test_the_run_of_a_command_keeps_the_name_that_0_7_0_gave_it() -> None:
+    """The history finds the earlier jobs of a run by this name, which is a checksum of the renamed module too."""
+    assert names.identity_of([PROGRAM, "bash", "t.sh", "-x"], {}) == "_seamark-2043b5f2"

@@ -1,4 +1,4 @@
-"""The states of nodes in the coordinator's database, which release 0.1.0 can open in between."""
+"""The states of nodes in the coordinator's database."""
 
 from __future__ import annotations
 

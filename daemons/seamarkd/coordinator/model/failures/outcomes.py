@@ -22,12 +22,12 @@ from seamark._protocol.messages import (
     ENDED_THE_JOB,
     OVERTAKEN,
     RANKS_FINISHED,
+    REPAIRED,
     REPLACED,
     UNDECIDED,
     Incident,
 )
 from seamarkd.common.jobs import ENDED, FAILED_STATES
-from seamarkd.common.outcomes import after_quorum, lost_members
 from seamarkd.coordinator.model.jobs.job import Job, slot_of
 
 CONSEQUENCES_WITHIN = 5.0
@@ -63,7 +63,7 @@ def _outcome(job: Job, incident: Incident, date: float) -> str:
     if job.state in ("STARTING", "RUNNING") or has_finished:
         if incident.next_iteration >= 0:
             outcome = after_quorum(incident)
-            # The others may come together before the report of the exit, which may still end or restart the job.
+            # The survivors may form a quorum before the exit is reported, which may still end or restart the job.
             is_final = outcome != CONTINUED_WITHOUT or has_finished or _has_judged(job, incident, is_recent=is_recent)
             return outcome if is_final else UNDECIDED
         if job.spec.independent and incident.closed and _is_replaced(job, incident):
@@ -109,3 +109,16 @@ def _is_left_behind(job: Job, incident: Incident) -> bool:
         or slot_of(job, member) is None
         for member in lost_members(incident)
     )
+
+
+def lost_members(incident: Incident) -> set[str]:
+    """Returns the ranks whose processes the incident has taken from the job."""
+    return {failure.member for failure in incident.failures if failure.kind == "lost" and failure.rank >= 0}
+
+
+def after_quorum(incident: Incident) -> str:
+    """Returns the outcome of an incident from the members of the quorum that has followed it."""
+    lost = lost_members(incident)
+    if not lost:
+        return REPAIRED
+    return REPLACED if lost <= {member.member for member in incident.members} else CONTINUED_WITHOUT

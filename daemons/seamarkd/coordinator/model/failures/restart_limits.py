@@ -40,7 +40,7 @@ LONG_RUN = 3_600.0
 A script may save in a way that Seamark does not see, and such a job has to survive a fault a day.
 """
 REPORT_TIMEOUT = 5.0
-"""Seconds that a verdict waits for an agent to say how far a run got. Agents of earlier releases never do."""
+"""Seconds that a verdict waits for an agent to say how far a run got. Its host may be gone."""
 KEPT = 1_000
 AGAIN = "twice in the same way, before any rank had completed a step"
 MISTAKE = "by a mistake that a restart can't correct"

@@ -419,7 +419,7 @@ class Accounts:
             user = shortened(
                 job.origin.user or job.origin.submitter or env.get("USER") or env.get("LOGNAME") or "", 200
             )
-            # Accounts of a job that runs already begin now: an older release has started it, or its account was lost.
+            # If a job runs already, its account was lost, and the new one begins now.
             is_new = job.generation < 0 or (job.generation == 0 and job.state == "STARTING")
             waited = now - job.origin.submitted_at if is_new else 0.0
             account = JobAccount(
@@ -464,7 +464,7 @@ class Accounts:
     # --- the database ----------------------------------------------------------------------------------------
 
     def restore(self, records: Mapping[str, bytes], jobs: Container[str]) -> None:
-        """Restores the previous coordinator's open accounts, skipping unreadable ones from a newer release.
+        """Restores the previous coordinator's open accounts, skipping unreadable ones.
 
         Accounts of jobs that are not among ``jobs`` are deleted.
         """

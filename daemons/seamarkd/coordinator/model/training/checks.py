@@ -84,7 +84,7 @@ def _one_of_each(losses: list[StepLoss], width: int) -> list[StepLoss]:
 def _bounded(verdict: ResumeVerdict) -> ResumeVerdict:
     return replace(
         verdict,
-        # An outcome of a later release must not become a label of the metrics.
+        # A rank must not be able to add labels to the metrics.
         outcome=verdict.outcome if verdict.outcome in OUTCOMES else NOT_CHECKED,
         text=shortened(verdict.text, LONGEST_NOTE),
         not_restored=tuple(shortened(name, LONGEST_NAME) for name in verdict.not_restored[:MOST_NAMES]),
