@@ -6,15 +6,11 @@ Only the thread of ``page.py`` imports this module, so a daemon without metrics 
 from __future__ import annotations
 
 import logging
-import socket
-import socketserver
-import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Any
+from wsgiref.simple_server import WSGIServer
 
-from prometheus_client import CollectorRegistry, MetricsHandler, ProcessCollector
+from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 
@@ -23,10 +19,6 @@ from seamarkd.metrics.reading import Distribution, Reading, Value
 
 log = logging.getLogger(__name__)
 
-MOST_REQUESTS = 8
-"""Maximum number of concurrent requests. Further connections are closed."""
-ACCEPT_PAUSE = 0.1
-"""Seconds to back off after ``accept`` fails. Without a free file descriptor, an immediate retry fails too."""
 SILENCE = 5.0
 """Seconds after which a client that neither sends nor reads is cut off."""
 
@@ -73,65 +65,17 @@ class DaemonCollector:
                 yield family(metric, reading[metric.name])
 
 
-class _Handler(MetricsHandler):
-    timeout = SILENCE
-
-    def do_GET(self) -> None:  # noqa: N802 - the library's name
-        try:
-            super().do_GET()
-        except OSError:
-            raise  # the client has gone
-        except Exception as error:
-            log.warning("can't answer a request for metrics: %s", error)
-            self.send_error(503, explain=f"{type(error).__name__}: {error}")
-
-
-class MetricsServer(socketserver.ThreadingMixIn, socketserver.TCPServer):
-    """The HTTP server for metrics. It binds on construction and serves when ``handle_request`` is called.
+def start_server(host: str, port: int, metrics: Sequence[Metric], read: Callable[[], Reading]) -> WSGIServer:
+    """Starts the HTTP server for metrics on a thread of its own.
 
     Raises:
         OSError: it can't listen at this address.
     """
-
-    allow_reuse_address = True
-    daemon_threads = True
-    block_on_close = False
-
-    def __init__(self, host: str, port: int, metrics: Sequence[Metric], read: Callable[[], Reading]) -> None:
-        registry = CollectorRegistry()
-        registry.register(DaemonCollector(metrics, read))
-        ProcessCollector(registry=registry)
-        self._free = threading.Semaphore(MOST_REQUESTS)
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        self.address_family, address = found[0][0], found[0][4]
-        super().__init__(address, _Handler.factory(registry))  # type: ignore[arg-type]
-
-    def get_request(self) -> tuple[socket.socket, Any]:
-        """Accepts a connection. ``handle_request`` ignores an OSError."""
-        try:
-            return super().get_request()
-        except OSError:
-            time.sleep(ACCEPT_PAUSE)
-            raise
-
-    def process_request(self, request: Any, client_address: Any) -> None:
-        """Handles a request on a new thread, or closes the connection if ``MOST_REQUESTS`` are in progress."""
-        if not self._free.acquire(blocking=False):
-            self.shutdown_request(request)
-            return
-        try:
-            super().process_request(request, client_address)
-        except BaseException:  # the thread could not be started
-            self._free.release()
-            raise
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Serves a request on its thread, then releases the semaphore that limits concurrency."""
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._free.release()
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Logs a failed request at debug level only, because a client disconnect is not a daemon error."""
-        log.debug("a request for metrics has failed", exc_info=True)
+    registry = CollectorRegistry()
+    registry.register(DaemonCollector(metrics, read))
+    ProcessCollector(registry=registry)
+    server, _ = start_http_server(port, host, registry)
+    # By default, a silent client would keep a thread and a descriptor of the daemon forever.
+    server.RequestHandlerClass.timeout = SILENCE  # type: ignore[attr-defined]
+    server.handle_error = lambda *_: log.debug("a client has gone", exc_info=True)  # type: ignore[method-assign]
+    return server

@@ -8,23 +8,17 @@ run at the same priority as the loop, because a lower-priority thread could be p
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import socket
 import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
 
 from seamark._base.scheduling import go_first
 from seamark._protocol.releases import VERSION
 from seamarkd.metrics.catalogue import BY_ROLE
 from seamarkd.metrics.reading import Finish, Reading
-
-if TYPE_CHECKING:
-    from seamarkd.metrics.exposition import MetricsServer
 
 log = logging.getLogger(__name__)
 
@@ -48,10 +42,10 @@ class MetricsPage:
         self.measure: Callable[[], Finish] | None = None
         """The callback that collects metrics on the event loop. None while the daemon is starting or is a standby."""
         self._role = role
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self._loop = asyncio.get_running_loop()
         self._closing = threading.Event()
-        self._server: MetricsServer | None = None
         sys.setswitchinterval(SWITCH_INTERVAL)
         self._thread = threading.Thread(target=self._run, name="seamark-metrics", daemon=True)
         self._thread.start()
@@ -59,10 +53,6 @@ class MetricsPage:
     def close(self) -> None:
         """Stops listening. Does not wait for the thread."""
         self._closing.set()
-        server = self._server
-        if server is not None:
-            with contextlib.suppress(OSError):  # the thread has closed it already
-                server.socket.shutdown(socket.SHUT_RDWR)  # wakes the thread
 
     def _run(self) -> None:
         if self._role == "lighthouse":
@@ -79,14 +69,12 @@ class MetricsPage:
             self._closing.wait(RETRY)
 
     def _serve(self) -> None:
-        from seamarkd.metrics.exposition import MetricsServer
+        from seamarkd.metrics.exposition import start_server
 
-        with MetricsServer(self._host, self._port, BY_ROLE[self._role], self._read) as server:
-            self._server = server
+        with start_server(self._host, self._port, BY_ROLE[self._role], self._read) as server:
             log.info("serving metrics", extra={"address": f"{self._host}:{self._port}"})
-            while not self._closing.is_set():
-                server.handle_request()
-            self._server = None
+            self._closing.wait()
+            server.shutdown()
 
     def _read(self) -> Reading:
         """Fetches the current metric values from the event loop, blocking the calling thread.

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
-import resource
 import socket
 import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from seamarkd.metrics import exposition
 from seamarkd.metrics import page as page_module
-from seamarkd.metrics.exposition import ACCEPT_PAUSE, MOST_REQUESTS, MetricsServer
 from seamarkd.metrics.page import MetricsPage
 from seamarkd.metrics.reading import Finish, Histogram, Reading
 from support.suite import free_ports
@@ -69,13 +66,12 @@ def get(url: str, **headers: str) -> str:
     raise AssertionError(f"nobody listens at {url}")
 
 
-def refused(url: str) -> tuple[int, str]:
-    """The code of the error, and its explanation."""
+def refused(url: str) -> int:
+    """The code of the error."""
     with pytest.raises(urllib.error.HTTPError) as raised:
         get(url)
-    with raised.value as answer:
-        (why,) = re.findall("explanation: [^-]*- (.*)</p>", answer.read().decode())
-    return raised.value.code, why.removesuffix(".")
+    raised.value.close()
+    return raised.value.code
 
 
 def samples(text: str) -> dict[tuple[str, ...], float]:
@@ -129,29 +125,31 @@ def test_the_values_come_from_the_event_loop_and_names_are_escaped() -> None:
     assert samples(only) == {("seamark_job_step", NAME): 3.0}
 
 
-def test_an_error_ends_only_the_request(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_error_ends_only_the_request(capsys: pytest.CaptureFixture[str]) -> None:
     def measure() -> Finish:
         raise ZeroDivisionError("a mistake")
 
     with served() as (page, url):
         get(url)
         page.measure = measure
-        assert refused(url) == (503, "ZeroDivisionError: a mistake")
+        assert refused(url) == 500
         page.measure = None
         assert "seamark_leader 0" in get(url)
-    assert "can't answer a request for metrics: a mistake" in caplog.text
+    assert "ZeroDivisionError: a mistake" in capsys.readouterr().err
 
 
-def test_a_blocked_event_loop_gives_an_error_instead_of_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_event_loop_gives_an_error_instead_of_metrics(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     go_on = threading.Event()
     with served() as (page, url):
         get(url)
         page._loop.call_soon_threadsafe(go_on.wait, 30.0)
         monkeypatch.setattr(page_module, "LOOP_PATIENCE", 0.01)
-        code, why = refused(url)
+        code = refused(url)
         go_on.set()
-    assert code == 503
-    assert "the coordinator is busy" in why
+    assert code == 500
+    assert "the coordinator is busy" in capsys.readouterr().err
 
 
 def test_a_port_in_use_is_reported_once_and_tried_again(
@@ -181,57 +179,27 @@ def test_a_port_in_use_is_reported_once_and_tried_again(
     assert caplog.text.count(f"agent.metrics: 127.0.0.1:{port}: can't serve metrics") == 1
 
 
-def test_silent_clients_take_no_more_than_their_share() -> None:
-    with served() as (_, url), ExitStack() as clients:
+def test_a_silent_client_is_cut_off_quietly(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(exposition, "SILENCE", 0.5)
+    (port,) = free_ports(1)
+    with served(port=port) as (_, url):
         get(url)
-        port = int(url.rpartition(":")[2].partition("/")[0])
-        silent = [clients.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(MOST_REQUESTS)]
-        with socket.create_connection(("127.0.0.1", port), timeout=30.0) as refused:
-            assert refused.recv(1) == b"", "it is closed at once"
-        for client in silent:
-            client.close()
-        for _ in range(2_000):
-            try:
-                assert "seamark_build_info" in get(url)
-                break
-            except ConnectionError:  # the threads of the silent clients are still ending
-                threading.Event().wait(0.005)
+        with socket.create_connection(("127.0.0.1", port), timeout=30.0) as silent:
+            assert "seamark_build_info" in get(url)
+            assert silent.recv(1) == b""
+    assert capsys.readouterr().err == ""
 
 
-def test_without_a_free_file_descriptor_the_server_waits() -> None:
-    with (
-        MetricsServer("127.0.0.1", 0, [], dict) as server,
-        socket.create_connection(server.server_address[:2], timeout=30.0) as client,
-    ):
-        client.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
-        try:
-            began = time.monotonic()
-            server.handle_request()
-            waited = time.monotonic() - began
-        finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        assert waited >= ACCEPT_PAUSE
-        server.handle_request()
-        assert client.recv(8) == b"HTTP/1.0", "the client is still served"
-
-
-def test_threads_that_can_not_be_started_take_no_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    def start(_: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
-
-    with monkeypatch.context() as patched, MetricsServer("127.0.0.1", 0, [], dict) as server:
-        patched.setattr(threading.Thread, "start", start)
-        for _ in range(MOST_REQUESTS):
-            with socket.create_connection(server.server_address[:2], timeout=30.0) as client:
-                server.handle_request()
-                assert client.recv(1) == b""
-        patched.undo()
-        with socket.create_connection(server.server_address[:2], timeout=30.0) as client:
-            client.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
-            server.handle_request()
-            assert client.recv(8) == b"HTTP/1.0"
+def test_the_server_listens_only_at_its_address_and_until_it_is_closed() -> None:
+    (port,) = free_ports(1)
+    with served(port=port) as (_, url):
+        get(url)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.2", port))
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", port))
 
 
 def test_metrics_are_served_over_ipv6() -> None:
