@@ -6,39 +6,18 @@ The exit of the process does not show this: depending on the Python version and 
 
 from __future__ import annotations
 
-import functools
-import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from .after_import import AfterImport
 from .patching import patch
 
 
 def call_at_quit(function: Callable[[], object]) -> None:
     """Calls ``function`` whenever a debugger is quit, by a command or at the end of its input."""
-    if "pdb" in sys.modules:
-        _watch_commands(sys.modules["pdb"], function)
-        return
-    # Most scripts never import pdb. A hook in sys.meta_path would stay there, and differ from plain Python.
-    finder: Any = sys.path_importer_cache.get(os.path.dirname(functools.__file__))
-    if (find_in_standard_library := getattr(finder, "find_spec", None)) is None:
-        return
-
-    def find_spec(name: str, target: ModuleType | None = None) -> Any:
-        spec = find_in_standard_library(name, target)
-        if name == "pdb" and spec is not None:
-            execute = spec.loader.exec_module
-
-            def exec_module(module: ModuleType) -> None:
-                execute(module)
-                _watch_commands(module, function)
-
-            spec.loader.exec_module = exec_module
-        return spec
-
-    finder.find_spec = find_spec
+    AfterImport("pdb", lambda: _watch_commands(sys.modules["pdb"], function)).install()
 
 
 def _watch_commands(pdb: ModuleType, function: Callable[[], object]) -> None:
