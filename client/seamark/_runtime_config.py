@@ -79,7 +79,7 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Creates a `RuntimeConfig` from all or part of a ``to_dict`` result. Missing fields get their defaults.
 
         Args:
-            values: the field values by name. ``schema_version`` may be missing, or that of an older release.
+            values: the field values by name. ``schema_version`` may be missing.
 
         Raises:
             ValueError: names are unknown or values out of range; the message has a line for each.
@@ -90,7 +90,7 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
         if type(version) is not int or not 1 <= version <= SCHEMA_VERSION:
             raise ValueError(
                 f"schema_version: must be a whole number from 1 to {SCHEMA_VERSION}, not {shown(version)}; "
-                "a newer release has written it: install a newer Seamark"
+                "install the Seamark that has written it"
             )
         given = {name: value for name, value in values.items() if name != "schema_version"}
         problems = [

@@ -149,7 +149,7 @@ def test_an_older_version_is_read_with_defaults_for_what_it_lacks(monkeypatch: p
 
 @pytest.mark.parametrize("version", [2, 0, -1, True, "1", None, 1.0])
 def test_a_newer_or_invalid_schema_version_is_refused(version: Any) -> None:
-    with pytest.raises(ValueError, match="schema_version: must be a whole number from 1 to 1, not .*newer Seamark"):
+    with pytest.raises(ValueError, match="schema_version: must be a whole number from 1 to 1, not .*; install"):
         RuntimeConfig.from_dict({"schema_version": version, "from_the_future": 1})
 
 
