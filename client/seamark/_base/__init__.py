@@ -10,5 +10,5 @@ Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``j
 ``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
 
 Files and text: ``disk_space``, ``files``, ``hostnames``, ``passwords``, ``script_files``, ``shell``, ``shortening``,
-``shown_paths``, ``text_files``, ``toml_files`` and ``urls``.
+``shown_paths``, ``text_files`` and ``urls``.
 """

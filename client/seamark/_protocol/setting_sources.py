@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
+import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from seamark._base.toml_files import read_toml
+from seamark._base.text_files import read_text
 from seamark._base.value_checks import suggest
 
 SYSTEM_FILE = Path("/etc/seamark/seamark.toml")
@@ -69,9 +70,11 @@ def read_sources(files: list[Path], environ: Mapping[str, str], keys: Collection
     sources = Configured()
     for path in reversed(files):
         try:
-            document = read_toml(path)
+            document = tomllib.loads(read_text(path))
         except OSError as error:
             sources.unreadable.append(f"{path}: can't be read: {error.strerror}")
+        except tomllib.TOMLDecodeError as error:
+            sources.unreadable.append(f"{path}: is not TOML: {error}")
         except ValueError as error:
             sources.unreadable.append(f"{path}: {error}")
         else:

@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass, field
 
 from seamark._base.hostnames import normalized, parse_ip, problem_of, without_brackets
-from seamark._base.text_files import HASH_COMMENTS, EncodingError, decode
+from seamark._base.text_files import decode
 from seamark._base.value_checks import range_problem, suggest
 
 KEYS = ("address", "node", "slots", "agents", "config", "keys", "seamark")
@@ -80,9 +80,9 @@ def parse(name: str, data: bytes) -> Hostfile:
         HostfileError: the file is invalid. The exception lists every invalid line.
     """
     try:
-        text = decode(data, HASH_COMMENTS)
-    except EncodingError as error:
-        raise HostfileError([_at(name, error.line, error.reason)]) from None
+        text = decode(data)
+    except ValueError as error:
+        raise HostfileError([f"{name}: {error}"]) from None
     hosts: list[Host] = []
     problems: list[str] = []
     notes: set[str] = set()

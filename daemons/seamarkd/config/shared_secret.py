@@ -15,7 +15,7 @@ from zmq.utils import z85
 from seamark._base import files
 from seamark._base.job_settings import INSECURE, SECRET, SECRET_FILE
 from seamark._base.shell import shell_word
-from seamark._base.text_files import EncodingError, read_text
+from seamark._base.text_files import read_text
 from seamark._protocol.authority import KeyRole
 from seamark._protocol.keys import Key
 from seamarkd.config.settings import SettingsError
@@ -55,9 +55,10 @@ def find_secret(environ: Mapping[str, str], *, insecure: bool, shared_home: bool
         if not named:
             _prepare_default(path, create=shared_home)
         return _checked(read_text(path), str(path))
-    except (OSError, EncodingError) as error:
-        why = getattr(error, "strerror", None) or "it is not text"
-        raise SettingsError([f"{path}: can't read the job's secret: {why}. {HOW_TO_MAKE}"]) from None
+    except OSError as error:
+        raise SettingsError([f"{path}: can't read the job's secret: {error.strerror}. {HOW_TO_MAKE}"]) from None
+    except ValueError as error:
+        raise SettingsError([f"{path}: {error}"]) from None
 
 
 def _prepare_default(path: Path, *, create: bool) -> None:

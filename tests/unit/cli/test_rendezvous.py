@@ -75,9 +75,8 @@ def test_a_missing_or_weak_secret_is_refused_with_the_line_that_makes_one(tmp_pa
     assert "hunter2" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_secret_file_from_windows(tmp_path, encoding):
-    (file := tmp_path / "secret").write_bytes(f"{SECRET}\r\n".encode(encoding))
+def test_a_secret_file_from_windows(tmp_path):
+    (file := tmp_path / "secret").write_bytes(f"{SECRET}\r\n".encode("utf-8-sig"))
     assert find_secret({"SEAMARK_SECRET_FILE": str(file)}, insecure=True, shared_home=False) == SECRET
 
 

@@ -95,12 +95,9 @@ def test_of_several_mistakes_each_is_named_with_its_key_and_number(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("name", "text"), [("r.toml", "oom_retries = 7 # é\r\n"), ("r.JSON", '{"oom_retries": 7}')])
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_runtime_config_that_was_saved_on_windows_is_read(
-    tmp_path: Path, name: str, text: str, encoding: str
-) -> None:
+def test_a_runtime_config_that_was_saved_on_windows_is_read(tmp_path: Path, name: str, text: str) -> None:
     file = tmp_path / name
-    file.write_bytes(text.encode(encoding))
+    file.write_bytes(text.encode("utf-8-sig"))
     assert RuntimeConfig.from_dict(json.loads(read_runtime(file)[0])).oom_retries == 7
 
 

@@ -100,15 +100,6 @@ def test_all_mistakes_are_reported_at_once() -> None:
     assert problems("# nothing\n") == ["hosts names no host"]
 
 
-def test_a_legacy_encoding_is_accepted_in_comments_but_not_in_host_names() -> None:
-    assert [host.name for host in hosts("# salle du café\ngpu-01\ngpu-02 # à côté\n".encode("latin-1"))] == [
-        "gpu-01",
-        "gpu-02",
-    ]
-    (problem,) = problems("gpu-01\ncafé\n".encode("latin-1"))
-    assert problem.startswith("hosts, line 2: is saved in a legacy encoding")
-
-
 def test_the_treatment_of_max_slots_is_noted_once() -> None:
     read = parse("hosts", b"a slots=2 max_slots=4\nb slots=2 max_slots=4\nc max_slots=4\n")
     assert read.notes == [

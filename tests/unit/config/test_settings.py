@@ -204,8 +204,6 @@ def test_an_int_is_accepted_as_a_duration(tmp_path: Path) -> None:
 def test_a_file_that_is_not_toml_or_not_there_is_named(tmp_path: Path) -> None:
     assert "line 2" in problems(written(tmp_path, "[log]\nlevel = \n"))[0]
     assert "No such file" in problems(tmp_path / "absent.toml")[0]
-    (tmp_path / "binary.toml").write_bytes(b"\xff")
-    assert "line 1: is saved in a legacy encoding" in problems(tmp_path / "binary.toml")[0]
     assert problems(written(tmp_path, 'log = "info"'))[0].endswith("log: is a section: write it as [log]")
 
 

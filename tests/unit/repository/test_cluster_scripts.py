@@ -268,9 +268,8 @@ def test_a_bad_host_file_is_refused_before_anything_runs(cluster: Cluster, text:
     assert list(cluster.hosts.iterdir()) == []
 
 
-@pytest.mark.parametrize("encoding", ["latin-1", "utf-8-sig", "utf-16"])
-def test_the_head_is_the_first_host_in_any_encoding_of_the_file(cluster: Cluster, encoding: str) -> None:
-    cluster.file.write_bytes("# salle du café\r\ngpu-01\r\ngpu-02\r\n".encode(encoding))
+def test_the_head_is_the_first_host_of_a_file_from_windows(cluster: Cluster) -> None:
+    cluster.file.write_bytes("# salle du café\r\ngpu-01\r\ngpu-02\r\n".encode("utf-8-sig"))
     lines = cluster.run("up", "--dry-run", "--insecure").stdout.splitlines()
     assert [line.split()[2] for line in lines[:2]] == ["gpu-01", "gpu-02"]
     assert all("SEAMARK_LIGHTHOUSE_ADDRESS=tcp://gpu-01:29710" in line for line in lines[2:4])

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
 from seamark._base.text_files import read_text
-from seamark._base.toml_files import read_toml
 from seamark._protocol.messages import FailurePattern
 from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import job_patterns
@@ -24,12 +24,15 @@ def read_runtime(file: Path) -> tuple[str, list[FailurePattern]]:
     """
     problems: list[str] = []
     try:
-        values = json.loads(read_text(file)) if file.suffix.lower() == ".json" else read_toml(file)
+        text = read_text(file)
+        values = json.loads(text) if file.suffix.lower() == ".json" else tomllib.loads(text)
         # RuntimeConfig reports values that are not a mapping.
         patterns = _patterns(values.pop("failure_patterns", []) if isinstance(values, dict) else [], problems)
         config = _collected(problems, lambda: json.dumps(RuntimeConfig.from_dict(values).to_dict()))
     except OSError as error:
         problems = [str(error.strerror)]
+    except tomllib.TOMLDecodeError as error:
+        problems = [f"is not TOML: {error}"]
     except ValueError as error:
         problems = str(error).splitlines()
     if problems:

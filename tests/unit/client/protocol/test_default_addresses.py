@@ -103,7 +103,7 @@ HEADS += '[coordinator]\naddress = "tcp://a:3,tcp://b:3"\n[security]\nkeys = "/k
 WILDCARD = '[lighthouse]\naddress = "tcp://*:7"\nevents = "tcp://*:8"\n[security]\ninsecure = true\n'
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("text", [HEADS, WILDCARD])
 @pytest.mark.parametrize("source", ["named", "host", "system"])
 def test_a_client_finds_the_lighthouse_and_keys_that_the_commands_find(
