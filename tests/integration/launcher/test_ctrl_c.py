@@ -107,6 +107,12 @@ class Terminal:
     def type(self, text: str) -> None:
         os.write(self._screen, text.encode())
 
+    def quit_pdb(self, typed: str) -> None:
+        self.type(typed)
+        if sys.version_info >= (3, 14):
+            self.see("Quit anyway? [y/n]")
+            self.type("y\n")
+
     def press_ctrl_c(self) -> None:
         self._process.send_signal(signal.SIGINT)
 
@@ -259,7 +265,7 @@ def test_ctrl_c_stays_at_the_prompt_and_quitting_ends_the_job(tmp_path: Path, ty
         run.press_ctrl_c()
         run.see("(Pdb) ", 2)
         assert "KeyboardInterrupt" in run.text
-        run.type(typed)
+        run.quit_pdb(typed)
         assert run.exit_code() == 3, run.text
     assert run.text.count("script begins") == 1
     assert "the debugger was quit" in run.text
@@ -268,7 +274,7 @@ def test_ctrl_c_stays_at_the_prompt_and_quitting_ends_the_job(tmp_path: Path, ty
 def test_quitting_the_debugger_in_a_wrapped_function_ends_the_job(tmp_path: Path) -> None:
     with terminal(tmp_path, *TORCH, written(tmp_path, WRAPPED.format(body="breakpoint(); time.sleep(0)"))) as run:
         run.see("(Pdb) ")
-        run.type("q\n")
+        run.quit_pdb("q\n")
         assert run.exit_code() == 3, run.text
     assert run.text.count("(Pdb) ") == 1
 
