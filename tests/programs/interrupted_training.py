@@ -65,32 +65,33 @@ def train():
         torch.save(model.state_dict(), home / f"best-{rank}.pt")
 
 
-if mode == "flag":
-    signal.signal(signal.SIGINT, ask_to_stop)
-if "RANK" in os.environ:
-    dist.init_process_group("gloo")
-else:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-rank, step = dist.get_rank(), 0
-print("script begins")
-torch.manual_seed(3)
-data = TensorDataset(torch.randn(96, 6), torch.randn(96, 2))
-sampler = DistributedSampler(data)
-loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=1 if mode == "evaluates" else 0)
-model = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
-wrapped = nn.parallel.DistributedDataParallel(model)
-optimizer = PausingSGD(model.parameters())
-torch.save(model.state_dict(), home / f"best-{rank}.pt")
-try:
-    try:
-        train()
-    except KeyboardInterrupt:
-        torch.save(model.state_dict(), home / f"interrupted-{rank}.pt")
-    model.load_state_dict(torch.load(home / f"best-{rank}.pt"))
-    loss = sum(nn.functional.mse_loss(model(inputs), targets).detach() for inputs, targets in loader)
-    dist.all_reduce(loss)
+if __name__ == "__main__":
+    if mode == "flag":
+        signal.signal(signal.SIGINT, ask_to_stop)
+    if "RANK" in os.environ:
+        dist.init_process_group("gloo")
+    else:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    rank, step = dist.get_rank(), 0
+    print("script begins")
+    torch.manual_seed(3)
+    data = TensorDataset(torch.randn(96, 6), torch.randn(96, 2))
+    sampler = DistributedSampler(data)
+    loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=1 if mode == "evaluates" else 0)
+    model = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 2))
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = PausingSGD(model.parameters())
     torch.save(model.state_dict(), home / f"best-{rank}.pt")
-    weights = b"".join(value.numpy().tobytes() for value in model.state_dict().values())
-    (home / f"result-{rank}").write_text(hashlib.sha256(weights).hexdigest())
-finally:
-    dist.destroy_process_group()
+    try:
+        try:
+            train()
+        except KeyboardInterrupt:
+            torch.save(model.state_dict(), home / f"interrupted-{rank}.pt")
+        model.load_state_dict(torch.load(home / f"best-{rank}.pt"))
+        loss = sum(nn.functional.mse_loss(model(inputs), targets).detach() for inputs, targets in loader)
+        dist.all_reduce(loss)
+        torch.save(model.state_dict(), home / f"best-{rank}.pt")
+        weights = b"".join(value.numpy().tobytes() for value in model.state_dict().values())
+        (home / f"result-{rank}").write_text(hashlib.sha256(weights).hexdigest())
+    finally:
+        dist.destroy_process_group()

@@ -32,8 +32,8 @@ POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
 STALLED_AFTER = 10.0
 """Seconds without a successful write after which the exiting command drops the remaining output."""
-TAIL_BYTES = 16
-"""Enough of the output to recognize a prompt."""
+TAIL_BYTES = 4_096
+"""Enough of the output to recognize a prompt, with the text that a debugger draws after it."""
 AFTER_SIGNAL = 3.0
 """Seconds allowed for printing the remaining output after SIGINT or SIGTERM."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
