@@ -21,4 +21,4 @@ def test_it_resumes_below_another_launcher(tmp_path, plain):
 
 
 def test_it_resumes_from_the_checkpoint_of_an_earlier_release(tmp_path):
-    check_stored_training(tmp_path, "0.6.0", "auto-resume-loop")
+    check_stored_training(tmp_path, "0.7.0", "auto-resume-divided")

@@ -3,20 +3,22 @@
 To store those of a new release, pin its commit in ``released.py``. If it has new kinds of training, add them to
 ``FIRST_RELEASE``, with a ``train.py`` in its folder. Then run this in ``tests``:
 
-    python -m support.stored_trainings VERSION /srv/demo
+    python -m support.stored_trainings VERSION /srv/demo [KIND...]
 
-The last argument is a new directory to work in. The frameworks write its path into their checkpoints.
+``/srv/demo`` is a new directory to work in. The frameworks write its path into their checkpoints.
 The training in a bucket needs SeaweedFS; its objects are stored as files.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
 import sys
 import zipfile
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -31,26 +33,35 @@ FIRST_RELEASE = {
     **dict.fromkeys(("auto-resume-transformers", "auto-resume-lightning", "train", "fit"), "0.3.0"),
     "auto-resume-loop": "0.4.0",
     "auto-resume-bucket": "0.4.0",
+    "auto-resume-divided": "0.7.0",
+    "auto-resume-launcher": "0.7.0",
 }
 """For each kind of training, the release whose ``train.py`` has it."""
 STEPS = 20
 IN_BUCKET = "auto-resume-bucket"
 """The kind whose checkpoint directory is a folder in a bucket, which is named after the working directory."""
+BELOW_LAUNCHER = "auto-resume-launcher"
+"""The kind whose ranks torchrun starts. Its run is named after the whole command, which therefore has no path."""
+LAUNCHER = ("--", "torchrun", "--standalone", "--local-addr", "127.0.0.1")
 
 
 def training(home: Path, kind: str, *variables: str, has_parent: bool = False) -> AbstractContextManager[Standalone]:
     """The script of this kind, with ``home`` as its working directory."""
-    options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
-    if kind == "auto-resume-loop":
-        options += ("--checkpoint-dir", str(home / kind))
-    elif kind == IN_BUCKET:
-        options += ("--checkpoint-dir", f"s3://bucket/{home.name}")
+    options = ["--auto-resume"] if kind.startswith("auto-resume") else []
+    location = f"s3://bucket/{home.name}" if kind == IN_BUCKET else str(home / kind)
+    # The frameworks of the first script have output directories of their own.
+    if FIRST_RELEASE[kind] != "0.3.0":
+        options += ["--checkpoint-dir", location]
     if has_parent:
-        options += ("--resume-from", f"s3://bucket/{home.name}" if kind == IN_BUCKET else str(home / kind))
-    script = RELEASED / FIRST_RELEASE[kind] / "train.py"
-    prefix = ("env", "--chdir", str(home), *variables)
+        options += ["--resume-from", location]
+    if kind == BELOW_LAUNCHER:
+        options += LAUNCHER
+    options += ["--nproc-per-node", "2"]
     home.mkdir(parents=True, exist_ok=True)
-    return standalone(home, *options, script=Path(shutil.copy(script, home)), arguments=(kind,), prefix=prefix)
+    shutil.copy(RELEASED / FIRST_RELEASE[kind] / "train.py", home)
+    search_path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
+    prefix = ("env", "--chdir", str(home), search_path, *variables)
+    return standalone(home, *options, script=Path("train.py"), arguments=(kind,), prefix=prefix)
 
 
 def server_for(kind: str) -> AbstractContextManager[object]:
@@ -91,6 +102,23 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
 
 
+def check_stored_outputs(home: Path, version: str) -> None:
+    """The run of ``logged.py`` resumes from the release's bucket, which gives back its log and its files."""
+    stored = RELEASED / version
+    script = Path(shutil.copy(stored / "logged.py", home))
+    options = ("--nproc-per-node", "2", "--auto-resume", "--checkpoint-dir", "s3://bucket/x")
+    prefix = ("env", "--chdir", str(home))
+    with seaweedfs():
+        upload(stored / "bucket-with-outputs", "x")
+        with standalone(home, *options, script=script, arguments=(), prefix=prefix) as run:
+            assert run.finish() == 0, run.text() + run.logs()
+    assert "STEP 13" in run.logs()
+    assert "STEP 12" not in run.logs()
+    assert "RESULT 20 lines, 5 files, sum 6.113" in run.logs()
+    rows = (home / "out/log.csv").read_text().splitlines()
+    assert [int(row.split(",")[0]) for row in rows] == list(range(20))
+
+
 def store(version: str, kind: str, place: Path) -> None:
     """Stores what the release saves at a SIGTERM, and the weights that it computes without one."""
     whole, stopped, stored = place / kind / "whole", place / kind, RELEASED / version / "stored"
@@ -109,12 +137,12 @@ def store(version: str, kind: str, place: Path) -> None:
     print(f"{kind}: stopped after {expected['steps_made']} steps")
 
 
-def main(version: str, place: Path) -> None:
+def main(version: str, place: Path, kinds: Iterable[str]) -> None:
     place.mkdir(parents=True)
     try:
         with zipfile.ZipFile(released_wheel(version)) as wheel:
             wheel.extractall(place / "release")
-        for kind in FIRST_RELEASE:
+        for kind in kinds:
             with server_for(kind):
                 store(version, kind, place)
     finally:
@@ -122,4 +150,4 @@ def main(version: str, place: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]).absolute())
+    main(sys.argv[1], Path(sys.argv[2]).absolute(), sys.argv[3:] or FIRST_RELEASE)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from seamarkd.cli.run import restart_warning
 from support.checkout import PROGRAMS
 from support.spot_machines import Machine
 from support.standalone import SEAMARK, Run, Standalone, standalone, torchrun, wait_for
@@ -113,7 +114,7 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
         assert run.finish() == 1
         assert "To wait longer for an outage, raise SEAMARK_OUTAGE_TIMEOUT" in run.text()
         assert "the newest saved state is step" in run.text()
-        assert "There is no snapshot" not in run.text()
+        assert restart_warning.WARNING not in run.text()
     with job(tmp_path / "third", source) as run:
         wait_for_pause(run, 4)
         source.error = 0

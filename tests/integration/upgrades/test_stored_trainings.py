@@ -32,3 +32,7 @@ def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
 @pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
 def test_a_training_of_an_earlier_release_can_be_a_parent(tmp_path: Path, version: str, kind: str) -> None:
     check_stored_training(tmp_path, version, f"auto-resume-{kind}", as_parent=True)
+
+
+def test_a_divided_checkpoint_of_0_7_0_can_be_a_parent(tmp_path: Path) -> None:
+    check_stored_training(tmp_path, "0.7.0", "auto-resume-divided", as_parent=True)
