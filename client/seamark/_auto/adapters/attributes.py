@@ -305,7 +305,7 @@ class _Encoder:
 
     def _item_of_factory(self, item: Any) -> Any:
         kind = type(item)
-        is_plain = kinds.parts_of(kind) == (kinds.ATTRIBUTES,) and kinds.kind_of(item) is kinds.Kind.OPEN
+        is_plain = kinds.container_kinds(kind) == (kinds.ATTRIBUTES,) and kinds.kind_of(item) is kinds.Kind.OPEN
         if not is_plain or issubclass(kind, (type, *TRACKED)):
             return self.encoded(item)
         # The factory knows the new process's device.

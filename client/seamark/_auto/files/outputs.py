@@ -316,7 +316,7 @@ class Outputs:
         self._diverted.append((path, scratch, weakref.ref(file)))
         return file
 
-    def link_to_first(self, path: str, kind: Kind) -> bool:
+    def link_to_first_attempts_output(self, path: str, kind: Kind) -> bool:
         """Symlinks ``path`` to the output that the first attempt created under another name. Returns whether it did."""
         first = self.journal.first_name(self._event(path, kind, is_new=True), self.hidden.made_again)
         if first and kind == "directory" and self.journal.trainings:

@@ -252,7 +252,7 @@ def _classify_writing(run: ScriptRun, path: str, mode: str, caller: str) -> _Ope
     kind: Kind = "text"
     if "b" in mode:
         kind = "checkpoint" if path.endswith(STATES) else "binary"
-    elif decide(outputs, Operation.CREATE, path) is Action.LINK and outputs.link_to_first(path, kind):
+    elif decide(outputs, Operation.CREATE, path) is Action.LINK and outputs.link_to_first_attempts_output(path, kind):
         path = outputs.links[path]
     if decide(outputs, Operation.LOOK, path) is Action.HIDE:
         mode = mode.replace("x", "w")
@@ -325,7 +325,9 @@ def _make_directory(run: ScriptRun, original: Original, path: Any, *more: Any, *
         if is_plain:
             note_unwatched(run, path, "made in setup")
         return
-    if decide(outputs, Operation.CREATE, real) is Action.LINK and outputs.link_to_first(real, "directory"):
+    if decide(outputs, Operation.CREATE, real) is Action.LINK and outputs.link_to_first_attempts_output(
+        real, "directory"
+    ):
         return
     outputs.before_making_folder(real)
     action = decide(outputs, Operation.MAKE_FOLDER, real)

@@ -33,7 +33,7 @@ COMPILED = f"{OUTPUTS}/compiled"
 PACK = re.compile(r"[0-9a-f]{32}\.zip")
 PACK_BYTES = 32 << 20
 FORMAT = "format 1"
-"""It is part of the key, so that no release reads the packs of another format."""
+"""It is part of the key, so that packs of another format are never read."""
 PATIENCE = 10.0
 """The seconds for which a request to a bucket is retried. Compiling again is better than a long wait."""
 AFTERMATH = 600.0

@@ -325,7 +325,7 @@ class Baseline:
 
     def _open(self, node: Node, thing: Any) -> None:
         """Records the parts of ``thing`` that are not recorded yet, and reaches their members."""
-        for part in kinds.parts_of(type(thing)):
+        for part in kinds.container_kinds(type(thing)):
             if part in node.holders:
                 continue
             if part in (ITEMS, SEQUENCE) and _is_long(kinds.members(thing, part), node):

@@ -48,7 +48,7 @@ class Kind(enum.Enum):
     DATA = enum.auto()
     """A tensor, an array or a generator of random numbers."""
     OPEN = enum.auto()
-    """An object that contains other objects, in the parts listed by `parts_of`."""
+    """An object that contains other objects, in the parts listed by `container_kinds`."""
     ITERATOR = enum.auto()
     """An iterator, whose position can only be restored by consuming its items again."""
     OF_PROCESS = enum.auto()
@@ -226,7 +226,7 @@ def _names_of_bases(kind: type) -> set[str]:
 
 
 @_by_class
-def parts_of(kind: type) -> tuple[str, ...]:
+def container_kinds(kind: type) -> tuple[str, ...]:
     """Returns the parts in which instances of ``kind`` hold objects: items, sequence, attributes or slots."""
     if issubclass(kind, type):
         return (ATTRIBUTES,)

@@ -96,7 +96,7 @@ def _uses(instruction: dis.Instruction, code: CodeType) -> tuple[frozenset[str],
     scopes = ("_FAST", "_DEREF", "_CLOSURE", "_NAME", *(["_GLOBAL"] if code.co_name == "<module>" else []))
     if not name.startswith(("LOAD", "STORE", "DELETE")) or not any(scope in name for scope in scopes):
         return frozenset(), frozenset()
-    # Newer releases combine two instructions, as in STORE_FAST_LOAD_FAST.
+    # Python 3.13 and later combine two instructions, as in STORE_FAST_LOAD_FAST.
     verbs = [word for word in name.split("_") if word in ("LOAD", "STORE", "DELETE")]
     read, written = set[str](), set[str]()
     for verb, variable in zip(verbs, value if isinstance(value, tuple) else [value], strict=False):

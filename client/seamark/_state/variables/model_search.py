@@ -106,7 +106,7 @@ class ModelSearch:
 
     def _members_of(self, thing: Any, place: int) -> Iterator[tuple[int, Any]]:
         """Yields the place of each member of ``thing`` that is worth a try, and that member."""
-        for part in kinds.parts_of(type(thing)):
+        for part in kinds.container_kinds(type(thing)):
             if part not in (ITEMS, SEQUENCE):
                 # The links of a chain or a tree have one place, however deep they are.
                 yield from self._named((type(thing), part), kinds.contents(thing, part))

@@ -249,7 +249,7 @@ class VariableReader:
 
     def _old_with(self, path: Path, part: str) -> Any:
         thing = self._old(path)
-        if kinds.kind_of(thing) is not Kind.OPEN or part not in kinds.parts_of(type(thing)):
+        if kinds.kind_of(thing) is not Kind.OPEN or part not in kinds.container_kinds(type(thing)):
             raise _Missing
         if not kinds.can_change(type(thing), part):
             raise _Missing
@@ -362,7 +362,7 @@ class VariableReader:
                 return tuple(items.values())
         thing = self._made[number] = present if is_there else self._empty(kind, detail)
         try:
-            for part in parts.keys() & kinds.parts_of(kind):
+            for part in parts.keys() & kinds.container_kinds(kind):
                 self._fill(thing, part, *parts[part])
             names = () if is_there else parts.get(kinds.ATTRIBUTES, ((),))[0]
             if lacking := [name for name in names if name not in kinds.attributes_of(thing)]:
@@ -430,7 +430,7 @@ class VariableReader:
 
         An example is the writer that a logger creates lazily.
         """
-        is_plain = kinds.parts_of(kind) == (kinds.ATTRIBUTES,) and not hasattr(kind, "__del__")
+        is_plain = kinds.container_kinds(kind) == (kinds.ATTRIBUTES,) and not hasattr(kind, "__del__")
         alike = (thing for _, thing in self._baseline.things(object) if type(thing).__module__ == kind.__module__)
         is_of_library = is_plain and kind.__module__.partition(".")[0] not in sys.stdlib_module_names
         return is_of_library and any(kinds.kind_of(thing) is Kind.OPEN for thing in alike)

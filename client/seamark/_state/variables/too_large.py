@@ -72,7 +72,7 @@ class TooLargeValues:
 
 def _size_of(thing: Any) -> int:
     if kinds.kind_of(thing) is Kind.OPEN:
-        return sum(kinds.length(thing, part) for part in kinds.parts_of(type(thing)))
+        return sum(kinds.length(thing, part) for part in kinds.container_kinds(type(thing)))
     if kinds.kind_of(thing) is Kind.DATA and isinstance(thing, torch.Tensor | np.ndarray):
         return thing.nbytes
     return len(thing) if type(thing) in (bytearray, array.array) else 0
@@ -80,5 +80,5 @@ def _size_of(thing: Any) -> int:
 
 def _first_members(thing: Any) -> Iterator[Any]:
     """Yields all members of the short parts of ``thing``. In a long part, the first one stands for the others."""
-    for part in kinds.parts_of(type(thing)):
+    for part in kinds.container_kinds(type(thing)):
         yield from itertools.islice(kinds.each_member(thing, part), 1 if kinds.length(thing, part) > LONG else LONG)

@@ -67,7 +67,7 @@ class DataWatch:
             return state_of(thing) if is_generator(type(thing)) else hash_bytes(thing)
         if thing.nbytes <= LARGE_BYTES:
             return hash_bytes(np.ascontiguousarray(thing).reshape(-1).view(np.uint8))
-        # One value of each page shows a new row in a replay buffer.
+        # Hash one element of every 4 KiB: enough to notice a new row in a replay buffer.
         is_read = thing.flags.writeable and thing.flags.c_contiguous
         return hash_bytes(thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes()) if is_read else 0
 

@@ -326,7 +326,7 @@ class VariableWriter:
         room = self._values, self._bytes
         if is_data_set := issubclass(type(thing), torch.utils.data.Dataset):
             self._values, self._bytes = min(room[0], SMALL.values), min(room[1], SMALL.bytes)
-        parts = {part: self._part(thing, part) for part in kinds.parts_of(type(thing))}
+        parts = {part: self._part(thing, part) for part in kinds.container_kinds(type(thing))}
         if is_data_set:
             self._values, self._bytes = room
         detail: Any = thing.maxlen if isinstance(thing, deque) else None
