@@ -8,6 +8,7 @@ import torch
 from seamark._base.exceptions import RestartAbort
 from seamark._checkpoint_files.marks import CheckpointError
 from seamark._objects.archive import Archive
+from seamark._state.schema import VERSION, Position, entries
 from seamark._storage.catalog import StepContents, steps_in
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
@@ -78,6 +79,23 @@ class Suite:
         StepContents(first).verify()
         with pytest.raises(CheckpointError):
             StepContents(second).verify()
+
+    def test_a_state_without_a_version_is_upgraded(self, location):
+        position = (1, 3, 10, {"index": 9}, None)
+        assert new_job(location).write(1, state_at(1) | entries(flags={}, own_positions=[position])) == ""
+        (saved,) = steps_in(location)
+        for state in (new_job(location).read(dict).state, *StepContents(saved).states):
+            assert state[" version"] == VERSION
+            assert Position(*state[" own positions"][0]).states == {3: {"index": 9}}
+
+    def test_a_state_of_a_later_version_is_refused_and_kept(self, location):
+        assert new_job(location, 1).write(2, state_at(2) | entries(version=VERSION + 1)) == ""
+        refusal = f"it has version {VERSION + 1}, .* Upgrade Seamark"
+        with pytest.raises(RestartAbort, match=refusal):
+            new_job(location).read(dict)
+        with pytest.raises(CheckpointError, match=refusal):
+            StepContents(list(steps_in(location))[-1])
+        assert steps(location) == [1, 2]
 
     def test_a_save_that_does_not_end_deletes_nothing(self, location):
         class Refusing:

@@ -34,7 +34,7 @@ def install() -> None:
 
     def get_rewritten_code(loader: Any, fullname: str) -> Any:
         try:
-            # So Python reports errors, and writes the .pyc file of the plain code.
+            # Compile the original first, so that Python reports syntax errors and writes the .pyc.
             code = get_code(loader, fullname)
         except SyntaxError as error:
             raise error.with_traceback(None) from None

@@ -13,6 +13,7 @@ import torch
 from seamark._base.exceptions import RestartAbort
 from seamark._checkpoint_files.streams import Streaming
 from seamark._state.layout import SMALL, layout_of
+from seamark._state.schema import VERSION, entries
 from seamark._storage.catalog import steps_in
 from seamark._storage.disk import shares, snapshot_files
 from seamark._storage.inbox import HostInbox
@@ -75,6 +76,15 @@ def test_an_emergency_checkpoint_stays_beside_the_write_of_its_step_that_was_cut
     monkeypatch.setattr(snapshot_files, "write", refuse)
     assert "the disk is gone" in storage.write(2, state_at(2))
     assert new_job(str(tmp_path)).read(dict).step == 1
+
+
+def test_an_emergency_checkpoint_of_a_later_version_is_not_passed_over(tmp_path):
+    new_job(str(tmp_path), 1).write(2, state_at(2) | entries(version=VERSION + 1))
+    (regular,) = tmp_path.glob("step_00000002_*")
+    regular.rename(tmp_path / regular.name.replace("step", "snapshot"))
+    with pytest.raises(RestartAbort, match="a newer release of Seamark has saved the state"):
+        new_job(str(tmp_path)).read(dict)
+    assert steps(str(tmp_path)) == [1, 2]
 
 
 def prints(state):
