@@ -64,7 +64,7 @@ for name; do
         on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
         ;;
     deepspeed)
-        install deepspeed==0.20.3 ninja peft
+        install deepspeed==0.20.4 ninja peft
         python -m pytest tests/integration/frameworks/test_auto_resume_deepspeed.py
         python -m pytest --long tests/integration/frameworks/test_auto_resume_deepspeed.py
         python -m pytest tests/integration/frameworks/test_deepspeed_loops.py
