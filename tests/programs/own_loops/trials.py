@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import json
+import multiprocessing
 import os
 import runpy
 import signal
@@ -58,6 +59,8 @@ def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_jo
         os.dup2(os.open("terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
     if ends_job:
         sys.exit(not save_all(host_memory(), ranks_have_ended=True))
+    # These scripts have no main guard. The generated ones in tests/recipes also take their workers from a fork server.
+    multiprocessing.set_start_method("fork", force=True)
     count_moments(kill_at)
     around = contextlib.nullcontext()
     if resumes:

@@ -86,7 +86,7 @@ def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -
     with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
         if loader is None or _compiles_plainly(loader):
             new, found = (rewritten if is_own else packages.rewritten)(source, path, module)
-        elif changed := _compiled_by(loader, source, path):
+        elif changed := _compiled_by(loader, source, path, module):
             new, found = rewritten(changed, path, module, is_installed=not is_own)
         else:
             return code
@@ -104,7 +104,7 @@ def _compiles_plainly(loader: Any) -> bool:
     return method is not None and method.co_filename == "<frozen importlib._bootstrap_external>"
 
 
-def _compiled_by(loader: Any, source: bytes, path: str) -> bytes | str | ast.Module | None:
+def _compiled_by(loader: Any, source: bytes, path: str, module: str) -> bytes | str | ast.Module | None:
     """Returns the text or syntax tree that another import hook, such as that of typeguard, makes of ``source``.
 
     Returns None if the hook changes the bytecode too. Then the module has to run without Seamark's hooks.
@@ -115,7 +115,9 @@ def _compiled_by(loader: Any, source: bytes, path: str) -> bytes | str | ast.Mod
         compiled.append((source, result := builtin_compile(source, *arguments, **named)))
         return result
 
+    # A hook may require all arguments that the import system passes.
+    arguments = (source, path, module) if sys.version_info >= (3, 15) else (source, path)
     # The loader has shown its warnings already.
     with _replacing_compile, warnings.catch_warnings(action="ignore"), replaced(builtins, compile=compile_and_record):
-        code = loader.source_to_code(source, path)
+        code = loader.source_to_code(*arguments)
     return next((given for given, result in compiled if result is code), None)

@@ -81,9 +81,10 @@ total, batches, kept, as_keys = 0.0, iter(()), tuple(rows), dict.fromkeys(rows)"
 
 
 WITH_IMPORT_HOOK = """\
-import ast, importlib.machinery, importlib.util, os
+import ast, importlib.machinery, importlib.util, os, sys
 class Loader(importlib.machinery.SourceFileLoader):
-    def source_to_code(self, data, path):
+    def source_to_code(self, data, path, *name):
+        assert name == (("fitting",) if sys.version_info >= (3, 15) else ())
         {body}
 loader = Loader("fitting", os.path.join(os.path.dirname(__file__), "fitting.py"))
 loader.set_data = lambda *_, **__: None
