@@ -153,7 +153,7 @@ SLOW_AND_WELL = [lambda: compute(SLOW), save, save_in_section, wait_for_thread]
     initialize=RetryController(max_iterations=10**9),
     idle_timeout=2.0,
     hard_timeout=3.0,
-    step_timeout=60.0,
+    step_timeout=8.0,
     termination_grace_time=0.2,
 )
 def train(call: seamark.CallWrapper, out: Path, faults: int, seed: str) -> None:

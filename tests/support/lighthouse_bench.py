@@ -81,9 +81,9 @@ class Bench:
                     for recipient in effect.message.recipients:
                         self.last[recipient.member] = effect.message.iteration
 
-    def fault(self, rank: int, cause: Cause, iteration: int = 0, holds: float = 0.0) -> None:
+    def fault(self, rank: int, cause: Cause, iteration: int = 0) -> None:
         member = f"job/{rank}"
-        report = MemberFaulted("job", member, self.incarnations[member], iteration, cause, self.now, holds)
+        report = MemberFaulted("job", member, self.incarnations[member], iteration, cause, self.now)
         self.do(self.group.failures.faulted(self.now, report))
 
     def lose(self, rank: int, *, replaced: bool = True) -> None:

@@ -11,8 +11,3 @@ def may_pass(error: BaseException) -> bool:
     Such an error repeats identically until the outage is over.
     """
     return any(isinstance(cause, ConnectionError | TimeoutError) for cause in causes(error))
-
-
-def after(steps: int) -> str:
-    """Returns the line that ends the text of such an exception. Daemons up to 0.6.0 search for it."""
-    return f"raised after {steps} {'step' if steps == 1 else 'steps'}"

@@ -37,6 +37,7 @@ from seamark._protocol.messages import (
     LogPiece,
     MemberFaulted,
     MemberLost,
+    MemberStalled,
     MemberStarted,
     MemberStuck,
     Message,
@@ -97,7 +98,9 @@ type Receiver = Literal["lighthouse", "coordinator", "agent", "manager"]
 
 _TO_GROUPS = frozenset[type[Message]]({Complete, Join, MemberFaulted, SnapshotRequest})
 """Message types sent from workers to the lighthouse, through their agent."""
-_OF_A_NODE = _TO_GROUPS | frozenset[type[Message]]({Beat, LastQuorum, MemberLost, MemberStarted, NodeHello, StoreLost})
+_OF_A_NODE = _TO_GROUPS | frozenset[type[Message]](
+    {Beat, LastQuorum, MemberLost, MemberStalled, MemberStarted, NodeHello, StoreLost}
+)
 """Message types sent from agents to the lighthouse."""
 _OF_REPLICAS = frozenset[type[Message]]({ReplicaBeat, ReplicaJoin, ReplicaLeave, ReplicaWithdraw})
 """Message types sent from managers of replica groups to the lighthouse."""

@@ -35,7 +35,7 @@ class AbortTransformerEngine(Abort):
         base: Any = sys.modules.get(f"{engine}.module.base")
         if base is not None:
             base.destroy_ub()
-        # Newer releases have the FP8 state in the second module.
+        # Recent versions of Transformer Engine have the FP8 state in the second module.
         for name in ("fp8", "quantization"):
             manager: Any = getattr(sys.modules.get(f"{engine}.{name}"), "FP8GlobalStateManager", None)
             if manager is not None:

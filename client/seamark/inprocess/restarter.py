@@ -34,7 +34,7 @@ from seamark._torch.aborts import ProcessGroups
 from seamark._torch.distributed import group_names
 from seamark._torch.rendezvous import EnvRendezvous
 from seamark._worker.activity.canaries import worker_page
-from seamark._worker.activity.progress import Phase, Timeouts
+from seamark._worker.activity.progress import Activity, Phase, Timeouts
 from seamark._worker.activity.progress_signs import signs_of
 from seamark._worker.activity.sections import forget_open_sections
 from seamark._worker.calls.frameworks import forget_process_group
@@ -45,8 +45,9 @@ from seamark._worker.errors.error_report import clear_frames, describe, forget_r
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.hangs.native_block import GPU_STUCK_AFTER, STUCK_AFTER, NativeBlock
 from seamark._worker.hangs.signs_of_life import Signs, interval
-from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
+from seamark._worker.hangs.stall_observer import StallObserver
+from seamark._worker.hangs.stall_timeouts import PAUSES, StallSettings
 from seamark._worker.stops import fence, preemption
 from seamark._worker.stops.fence import Fence
 from seamark._worker.stops.interrupt import REPEAT_INTERVAL, Interrupter
@@ -73,10 +74,18 @@ NOT_RUN = (
 
 
 class Restarter:
-    """Runs one call of a wrapped function on this rank, and restarts the function after each fault."""
+    """Runs one call of a wrapped function on this rank, and restarts the function after each fault.
+
+    ``timeouts`` apply to this rank alone. ``stall_settings`` are those of the hang rule; None if it does not apply.
+    """
 
     def __init__(
-        self, worker: WorkerEnvironment, components: Components, timeouts: Timeouts, interrupt_signal: int
+        self,
+        worker: WorkerEnvironment,
+        components: Components,
+        timeouts: Timeouts,
+        stall_settings: StallSettings | None,
+        interrupt_signal: int,
     ) -> None:
         self._worker = worker
         self._components = components
@@ -126,13 +135,15 @@ class Restarter:
         self._groups.install()
         self._rendezvous.install()
         self._page.timeouts = timeouts
+        self._page.describe(Activity.UNOBSERVED, "")
+        self._observer = None if stall_settings is None else StallObserver(self._page, stall_settings, timeouts)
+        self._begin_observing()
         self._page.wrapped = True
         self._page.limits_itself = limits_itself(components.initialize)
         preemption.attach(self._call_at_ping, self.call.atomic)
         fence.guard_torch_save()
-        turn = interval(timeouts.soft or timeouts.idle)
-        self._signs = Signs(self._page, timeouts.idle)
-        self._slow_lines = SlowLines(self._page, worker.rank)
+        turn = interval(timeouts.soft or self._page.timeouts.shortest)
+        self._signs = Signs(self._page)
         self._stacks = StacksOnSignal(self._page)
         log_crashes()
         self._session = Session(worker, self._give_up, self._on_turn, turn)
@@ -148,6 +159,8 @@ class Restarter:
         preemption.attach(None, nullcontext)
         self._page.enter(Phase.OUTSIDE)
         self._session.close()
+        if self._observer is not None:
+            self._observer.rest()
         if exception[0] is None:
             fence.current = None
         self._stacks.close()
@@ -185,6 +198,7 @@ class Restarter:
                 break
             self._quorum = quorum
             self.call.stamp("answered")
+            self._begin_observing()
             self._page.enter(Phase.WORKING)
             forget_recorded_error()
             self._update_state(quorum)
@@ -217,7 +231,8 @@ class Restarter:
                     self._fn_exception = error
                     _report_to_shards(error)
                     # Report before logging, because all other ranks wait for the report.
-                    self._session.faulted(quorum.iteration, describe(error, self._steps(error)), at)
+                    is_own = not may_pass(error) and not self._page.limits_itself
+                    self._session.faulted(quorum.iteration, describe(error, is_own=is_own), at)
                     if not is_communication_error(error):
                         # Log the first error only; communication errors of other ranks follow from it.
                         log.error("rank %d failed, and all ranks restart in process", self._state.rank, exc_info=error)
@@ -233,6 +248,11 @@ class Restarter:
             tell_user(NOT_RUN)
             return None
         return result
+
+    def _begin_observing(self) -> None:
+        if self._observer is not None:
+            PAUSES.forget_steps()
+            self._observer.begin()
 
     def _recall(self) -> object:
         """Fetches the function's return value for a process that replaced a rank after the call completed.
@@ -255,20 +275,6 @@ class Restarter:
                 "changes that the function made to other objects are missing there"
             )
         return result
-
-    def _steps(self, error: Exception) -> int | None:
-        """Returns the number of steps before ``error``, which is used to detect a failure that keeps recurring.
-
-        Steps are counted from the start of the iteration, because the function resumes from its checkpoint. With live
-        state it resumes at the interrupted step, so that step is returned. Returns None if the error should be allowed
-        to repeat many times before Seamark fails the job.
-        """
-        if may_pass(error) or self._page.limits_itself:
-            return None
-        live = self.call.kept_live
-        if live is not None and live.is_in_step:
-            return live.step
-        return self._page.pings - self._page.pings_at_entry
 
     def _back_off(self) -> None:
         """Waits after repeated restarts without progress, because a required resource may need time to recover."""
@@ -462,8 +468,12 @@ class Restarter:
     # --- monitor thread ------------------------------------------------------------------------------------
 
     def _on_turn(self) -> None:
+        if self._observer is not None:
+            if self._page.phase is Phase.WORKING:
+                self._observer.look(time.monotonic())
+            else:
+                self._observer.rest()
         self._signs.ask()
-        self._slow_lines.look(time.monotonic())
         self._stacks.check()
 
     def _explain(self, iteration: int, why: str) -> None:
@@ -481,7 +491,6 @@ class Restarter:
         quorum = self._quorum
         first = not self._interrupter.aborted(iteration)
         if quorum is not None and self._session.hung >= quorum.iteration:
-            self._slow_lines.hung()
             self._explain(quorum.iteration, "interrupted, because the job hangs")
         self._interrupter.abort(iteration)
         if quorum is None or quorum.iteration > iteration:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import sys
 import typing
 from collections.abc import Callable, Mapping
@@ -16,7 +17,8 @@ from seamark._base.ignored_arguments import ignore
 from seamark._base.value_checks import suggest
 from seamark._torch.torch_support import check_torch
 from seamark._worker.calls.frameworks import who_made_a_group
-from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP, timeouts
+from seamark._worker.hangs.stall_timeouts import StallSettings
+from seamark._worker.hangs.timeouts import GRACE, HARD, timeouts
 from seamark._worker.stops.interrupt import DEFAULT_SIGNAL
 from seamark.inprocess.arguments import call_parameter, check_arguments, with_call
 from seamark.inprocess.call_wrapper import CallWrapper
@@ -58,15 +60,17 @@ class Wrapper:
         rank_assignment: decides which ranks take part, and under which number. By default ``ShiftRanks`` closes gaps.
         completion: called once the function has returned on all ranks.
         terminate: called if this rank ends with an exception. Its own exceptions are logged.
-        idle_timeout: seconds, or a ``timedelta``. If no rank calls ``ping()`` or shows activity for this long, all
-            ranks restart in process. None turns off this timeout and ``step_timeout``.
-        step_timeout: the timeout for ranks that show activity, measured from their last ``ping()`` in the iteration.
+        idle_timeout: seconds, or a ``timedelta``. If no rank makes progress or shows activity for this long, all ranks
+            restart in process. By default they have at least 60 s if all wait in collectives, and otherwise at least
+            10 minutes. None turns off this timeout and ``step_timeout``.
+        step_timeout: the timeout for ranks that show activity while none makes progress, after their first ``ping()``
+            in the iteration. By default it is at least an hour.
         soft_timeout: replaces ``idle_timeout`` and ``step_timeout`` with an exact limit for each rank: how long it may
             run no Python, or, after its first ``ping()``, not call ``ping()``. None for no limit, and no hard timeout
             either.
         hard_timeout: counts from the same moment as the idle or soft timeout. A rank that could not be interrupted by
             then is killed, and replaced as the restart policy says. Without ``soft_timeout`` a rank that shows activity
-            is left alone.
+            is left alone, and each rank has ``hard_timeout`` less ``idle_timeout`` (or 60 s) to follow an interrupt.
         initial_timeout: limit for the first ``ping()`` of an iteration; None for no limit.
         out_of_section_timeout: limit between two ``seamark.section`` blocks; None for no limit.
         timeout_safety_factor: if set, a ``ping()`` or section that takes this many times as long as earlier ones counts
@@ -74,7 +78,7 @@ class Wrapper:
         termination_grace_time: seconds between SIGTERM and SIGKILL.
         enabled: False returns the function as it is.
         interrupt_signal: the signal that interrupts the main thread. It must have no handler.
-        rank_filter: called after ``rank_assignment``, as in older scripts for NVRx.
+        rank_filter: called after ``rank_assignment``, as in some scripts for NVRx.
         reference_only: arguments of NVRx's wrapper without a meaning here, such as ``store_factory``, ``store_kwargs``,
             ``heartbeat_interval``, ``barrier_timeout`` and ``last_call_wait``: nothing polls, and the TCPStore is not
                 in a rank. They are accepted and logged, so that a script for NVRx runs.
@@ -100,8 +104,8 @@ class Wrapper:
         out_of_section_timeout: float | timedelta | None = None,
         timeout_safety_factor: float | None = None,
         termination_grace_time: float | timedelta = GRACE,
-        idle_timeout: float | timedelta | None = IDLE,
-        step_timeout: float | timedelta | None = STEP,
+        idle_timeout: float | timedelta | EllipsisType | None = ...,
+        step_timeout: float | timedelta | EllipsisType | None = ...,
         enabled: bool = True,
         interrupt_signal: int = DEFAULT_SIGNAL,
         rank_filter: Assignment | None = None,
@@ -121,8 +125,8 @@ class Wrapper:
             outside=out_of_section_timeout,
             safety=timeout_safety_factor,
             idle=idle_timeout,
-            step=step_timeout,
         )
+        self._stall_settings = StallSettings.of_wrapper(idle_timeout, step_timeout) if soft_timeout is ... else None
         self.enabled = enabled
         self.interrupt_signal = interrupt_signal
 
@@ -149,7 +153,10 @@ class Wrapper:
             environment = WorkerEnvironment.read()
             if not environment.alone:
                 check_minimum(self.components.initialize, environment.min_world_size)
-            with Restarter(environment, self.components, self.timeouts, self.interrupt_signal) as restarter:
+            stalls = self._stall_settings
+            if stalls is not None:
+                stalls = stalls.merged(StallSettings.read(os.environ))
+            with Restarter(environment, self.components, self.timeouts, stalls, self.interrupt_signal) as restarter:
                 given, named = with_call(parameter, restarter.call, args, kwargs)
                 return restarter.run(lambda: typing.cast(Callable[..., T], function)(*given, **named))
 

@@ -2,8 +2,6 @@
 
     python -m seamarkd.agent.companion FD SETTINGS
 
-The module keeps its name, because monitors of earlier releases start it after an upgrade.
-
 ``FD`` is a packet socket to the monitor, ``SETTINGS`` one JSON object. Each packet is one JSON object with ``is``:
 
     from the monitor                               to the monitor
@@ -22,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 import os
 import secrets
 import shutil
@@ -69,6 +68,8 @@ from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime import logs
 from seamarkd.runtime.key_authentication import Authenticator
+
+log = logging.getLogger(__name__)
 
 PACKET = 65_536
 HANG_INTERVAL = 0.25
@@ -153,6 +154,7 @@ class LocalAgent:
         self._tasks: set[asyncio.Task[None]] = set()
         self._process: Process | None = None
         self._completed = False
+        self._has_named_wait = False
         self._ended = asyncio.Event()
         self._began = self._loop.time()
         self.left = asyncio.Event()
@@ -336,9 +338,20 @@ class LocalAgent:
         process = self._process
         if process is not None:
             self._finder.look(self._job, process.incarnation, process.pid, process.watch)
+        self._name_wait()
         self._look_for_lighthouse()
         self._look_for_other_ranks()
         return HANG_INTERVAL
+
+    def _name_wait(self) -> None:
+        """Warns once in each long stall about what the ranks wait for. With daemons, ``seamark run`` does this."""
+        group = self._own_lighthouse.core.groups.get(self._job) if self._own_lighthouse is not None else None
+        wait = group.quorum.stalls.shown if group is not None else None
+        if wait is not None and not self._has_named_wait:
+            limit = f"{wait.restarts_in:.0f} s more ({wait.setting} sets the limit)"
+            how_long = limit if wait.restarts_in >= 0 else "without a limit"
+            log.warning("no progress for %.0f s: %s. Seamark waits %s", wait.waited_for, wait.text, how_long)
+        self._has_named_wait = wait is not None
 
     def _look_for_other_ranks(self) -> None:
         """Tells the monitor when no other rank needs this rank's lighthouse and TCPStore any more."""

@@ -27,6 +27,7 @@ from seamark._protocol.messages import (
     LighthouseStatus,
     MemberFaulted,
     MemberLost,
+    MemberStalled,
     MemberStarted,
     Message,
     NodeHealth,
@@ -60,6 +61,7 @@ RANK_MESSAGES = (
     LastQuorum,
     MemberFaulted,
     MemberLost,
+    MemberStalled,
     MemberStarted,
     Roster,
     StoreLost,
@@ -112,6 +114,7 @@ class Lighthouse:
             StoreLost: self._report,
             LastQuorum: self._report,
             MemberFaulted: self._faulted,
+            MemberStalled: self._stalled,
             Join: self._request,
             Complete: self._request,
             SnapshotRequest: self._snapshot,
@@ -156,7 +159,7 @@ class Lighthouse:
         if group.saw_all_rosters and heard <= group.roster and not group.has_part(node):
             return True
         match message:
-            case Join() | Complete() | MemberFaulted() | MemberStarted() | MemberLost():
+            case Join() | Complete() | MemberFaulted() | MemberStalled() | MemberStarted() | MemberLost():
                 return group.is_elsewhere(message.member, message.incarnation, node)
             case StoreLost():
                 return group.store_is_elsewhere(node)
@@ -174,7 +177,7 @@ class Lighthouse:
         return bool(self.replicas) or any(group.waits for group in self.groups.values())
 
     def tick(self, now: float) -> list[Effect]:
-        """Processes expired deadlines: lost nodes, join timeouts and silent replica groups."""
+        """Processes expired deadlines: lost nodes, join timeouts, hangs and silent replica groups."""
         for name in self.nodes.silent_draining(now):
             if not any(group.needs(name) for group in self.groups.values()):
                 self.nodes.forget(name)
@@ -188,6 +191,7 @@ class Lighthouse:
                 effects += group.node_lost(now, node, NEVER_HEARD)
             if group.waits:
                 effects += group.tick(now)
+            effects += group.failures.find_hang(now)
         for job, replicas in list(self.replicas.items()):
             effects += replicas.tick(now)
             if replicas.empty:
@@ -214,7 +218,9 @@ class Lighthouse:
     def event_beat(self) -> EventBeat:
         """The latest event number of each job, and what its members wait for."""
         latest = {job: events.sequence for job, events in self._events.items()}
-        return EventBeat(self.epoch, latest, self._waiting())
+        shown = {job: group.quorum.stalls.shown for job, group in self.groups.items()}
+        stalled = {job: wait for job, wait in shown.items() if wait is not None}
+        return EventBeat(self.epoch, latest, self._waiting(), stalled)
 
     def _waiting(self) -> dict[str, str]:
         return {job: group.quorum.reason for job, group in self.groups.items() if group.waits}
@@ -337,6 +343,12 @@ class Lighthouse:
     def _faulted(self, now: float, route: bytes, report: MemberFaulted) -> list[Effect]:
         group = self.groups.get(report.job)
         return group.failures.faulted(now, report) if group else []
+
+    def _stalled(self, now: float, route: bytes, report: MemberStalled) -> list[Effect]:
+        group = self.groups.get(report.job)
+        if group is not None:
+            group.failures.stalled(now, report)
+        return []
 
     def _request(self, now: float, route: bytes, request: Join | Complete) -> list[Effect]:
         group = self.groups.get(request.job)

@@ -178,6 +178,7 @@ class Group:
         self.membership.end()
         self._requests.clear()
         self.quorum.incidents.clear()
+        self.quorum.stalls.forget_reports()
         self._recovery.begin(set(), 0.0)
         self._introductions_until = None
 

@@ -6,11 +6,10 @@ import math
 
 from seamark._base.shortening import listed
 from seamark._protocol import cause_codes
-from seamark._protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
+from seamark._protocol.messages import Cause, Join, MemberFaulted, MemberLost, MemberStalled, Slot, StoreLost
 from seamarkd.common.detectors import COORDINATOR, IS_GONE, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum
-from seamarkd.lighthouse.hang import all_idle
 from seamarkd.lighthouse.incidents import fault, loss, store_fault
 from seamarkd.lighthouse.membership import MemberState
 
@@ -30,8 +29,6 @@ class GroupFailures:
 
     def __init__(self, group: GroupQuorum) -> None:
         self._group = group
-        self._idle_processes: dict[str, float] = {}
-        """Maps the incarnation of a process outside the restart wrapper to when its idle report expires."""
 
     # --- losses --------------------------------------------------------------------------------------------
 
@@ -162,10 +159,9 @@ class GroupFailures:
         if state is None or state.incarnation != report.incarnation:
             return []
         if report.iteration < 0 and report.cause.kind == "hang":
-            return self._plain_loop_hangs(now, report, state.slot)
+            # A hang outside the wrapper ends no iteration. The coordinator restarts all processes.
+            return [Publish(group.job, group.events.failure(group.name, fault(now, report, state.slot)))]
         if group.session.done or report.iteration != group.session.iteration:
-            return []
-        if report.holds and not self._hangs(now, report):
             return []
         published = group.incidents.faulted(now, fault(now, report, state.slot))
         if not published or report.cause.kind == "joined":
@@ -173,29 +169,34 @@ class GroupFailures:
             return published
         return [*published, *group.requests.reset(f"{report.member} failed"), *group.answer_if_ready(now)]
 
-    def _plain_loop_hangs(self, now: float, report: MemberFaulted, slot: Slot) -> list[Effect]:
-        """Publishes a hang outside the restart wrapper, for which the coordinator restarts all processes.
-
-        Such a hang ends no iteration. Until the restart, agents keep reporting the hang and it is published again.
-        """
+    def stalled(self, now: float, report: MemberStalled) -> None:
+        """Records what a member without progress does. The next `find_hang` judges all members at once."""
         group = self._group
-        if report.holds:
-            idle = self._idle_processes
-            idle[report.incarnation] = now + report.holds
-            living = (group.membership.members[member].incarnation for member in group.membership.living)
-            if not all_idle(now, living, (), idle):
-                return []
-            idle.clear()
-        return [Publish(group.job, group.events.failure(group.name, fault(now, report, slot)))]
+        state = group.membership.members.get(report.member)
+        if state is None or state.incarnation != report.incarnation:
+            return
+        if report.iteration == group.session.iteration:
+            group.stalls.report(now, report)
 
-    def _hangs(self, now: float, report: MemberFaulted) -> bool:
-        """Whether the whole job hangs, now that one more member reports no progress."""
+    def find_hang(self, now: float) -> list[Effect]:
+        """Interrupts the iteration if the members that are still in the wrapped function hang."""
         group = self._group
-        if group.incidents.current is not None:
-            return False
-        group.idle_until[report.member] = now + report.holds
-        active = (member for member in group.session.active if member in group.membership.living)
-        return all_idle(now, active, group.requests.completions, group.idle_until)
+        if group.session.done or group.incidents.current is not None:
+            group.stalls.forget_reports()
+        if not group.stalls.has_reports:
+            return []
+        living = group.membership.living
+        inside = [
+            state
+            for member, state in group.membership.members.items()
+            if member in group.session.active and member in living and member not in group.requests.completions
+        ]
+        hang = group.stalls.find_hang(now, [state.slot for state in inside])
+        if hang is None:
+            return []
+        # The incident names the first member until the ranks' stacks show the culprit.
+        cause = Cause(kind="hang", text=hang.reason, code=cause_codes.JOB_HANG)
+        return self._fault(now, inside[0].slot.member, inside[0].incarnation, cause)
 
     def store_lost(self, now: float, report: StoreLost) -> list[Effect]:
         """Switches to the replacement of a lost TCPStore, which interrupts the iteration on all members."""

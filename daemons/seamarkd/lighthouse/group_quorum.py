@@ -18,6 +18,7 @@ from seamarkd.lighthouse.quorum import Participant, QuorumOptions, compute_quoru
 from seamarkd.lighthouse.recovery import Recovery
 from seamarkd.lighthouse.requests import Requests
 from seamarkd.lighthouse.session import Session
+from seamarkd.lighthouse.stalls import Stalls
 
 ABSENT_SHOWN = 4
 STORE_WINDOW = 5.0
@@ -56,8 +57,7 @@ class GroupQuorum:
         """Distinguishes jobs of the same name; empty without a coordinator."""
         self.replaces_nodes = False
         """Whether the coordinator moves a lost node's members to other nodes, and the group admits newcomers."""
-        self.idle_until: dict[str, float] = {}
-        """Maps each member to the time, in seconds, at which its no-progress report expires."""
+        self.stalls = Stalls()
         self.store = StoreAddress()
         self.store_node = ""
         self.store_lost = False
@@ -141,7 +141,7 @@ class GroupQuorum:
         members = sorted((self._member(request) for request in requests), key=lambda member: member.initial_rank)
         effects, incident = self.incidents.end()
         self.requests.completions.clear()
-        self.idle_until.clear()
+        self.stalls.forget_reports()
         answer = QuorumAnswer(
             job=self.job,
             group=self.name,

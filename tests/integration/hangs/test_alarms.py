@@ -141,6 +141,9 @@ def loops(call):
 def computes(call):
     busy(3600)
 
+def receives(call):
+    dist.recv(torch.ones(1), 1 - call.state.rank)
+
 def stops(call):
     store().wait([f"at barrier {call.state.restarts}"])
     os.kill(os.getpid(), signal.SIGSTOP)
@@ -151,15 +154,19 @@ def holds_the_interpreters_lock(call):
 
 import seamark.inprocess.initialize
 
-HANGS = [sleeps, deadlocks, loops, stops, holds_the_interpreters_lock, *([computes] if OPTIONS else [])]
+HANGS = [receives, stops]
+if OPTIONS:
+    HANGS += [sleeps, deadlocks, holds_the_interpreters_lock, loops, computes]
 
 # It gets no further between its hangs, so only a limit of its own keeps the job from being given up.
 @seamark.Wrapper(initialize=seamark.inprocess.initialize.RetryController(max_iterations=20), **OPTIONS)
 def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
     dist.all_reduce(torch.ones(1))
-    call.ping()
     number = call.state.restarts
+    # Each hang comes at another step, because a step that hangs twice gets more time.
+    for _ in range(number + 1):
+        call.ping()
     print("AT", time.monotonic(), flush=True)
     if number < len(HANGS) and (call.state.rank == number % 2 or HANGS[number] is sleeps):
         HANGS[number](call)
@@ -218,14 +225,15 @@ def with_places(failure: dict) -> str:
 
 FOUND = "waited for: it has not joined barrier (number 2 of process group 0), and is at "
 CAUSES = [
-    ("no visible work", "ranks 0, 1 are at ", "in sleeps"),
-    ("no visible work", FOUND, "in deadlocks"),
-    ("no visible work", FOUND, "in loops"),
+    ("in a collective", "in receives"),
     # Its process is replaced at once. The other rank may lose the connection, and so leave the barrier, before it says
     # where it is.
-    ("stopped by a signal", "rank 1 is waited for: it ", " is stopped by a signal", "1 step done"),
-    ("no visible work", FOUND, "in holds_the_interpreters_lock"),
-    ("is busy, but took no step", FOUND, "in computes"),
+    ("stopped by a signal", "rank 1 is waited for: it ", " is stopped by a signal", "2 steps done"),
+    ("ranks 0, 1 wait at ", "ranks 0, 1 are at ", "in sleeps"),
+    ("rank 1 waits at ", FOUND, "in deadlocks"),
+    ("it can't be interrupted", FOUND, "in holds_the_interpreters_lock"),
+    ("rank 1 computes at ", FOUND, "in loops"),
+    ("rank 0 computes at ", FOUND, "in computes"),
 ]
 
 
@@ -243,8 +251,8 @@ def test_a_healthy_job_raises_no_alarm(tmp_path: Path) -> None:
 
 @pytest.mark.proof
 def test_hangs_are_found_within_90_seconds_and_explained(tmp_path: Path) -> None:
-    """The long form has the default timeouts, with which a rank may compute for an hour."""
-    options, expected = size((QUICK, CAUSES), ({}, CAUSES[:-1]))
+    """The long form has the default timeouts, and only the hangs that leave no doubt."""
+    options, expected = size((QUICK, CAUSES), ({}, CAUSES[:2]))
     path = tmp_path / "script.py"
     path.write_text(HANGS)
     arguments = (json.dumps([0.0, options]),)

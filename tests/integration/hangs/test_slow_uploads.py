@@ -31,27 +31,26 @@ def train():
             upload()
     dist.destroy_process_group()
 
-(seamark.Wrapper(idle_timeout=1.0)(train) if sys.argv[2] == "wrapped" else train)()
+(seamark.Wrapper()(train) if sys.argv[2] == "wrapped" else train)()
 """
-# The step timeout limits how often a tracked loop's wait is extended.
+# The step timeout limits how often a wait is extended.
 OPTIONS = ("--env", "SEAMARK_WAIT_TIMEOUT=1", "--env", "SEAMARK_STEP_TIMEOUT=8", "--shutdown-timeout", "2")
 # An extension belongs to a step, which the coordinator learns only from periodic reports.
 AFTER_A_REPORT = ("--env", "SEAMARK_WAIT_TIMEOUT=4", "--shutdown-timeout", "2")
-TOLD = {"tracked": "Seamark waits until", "wrapped": "has hung twice"}
 
 
 @pytest.mark.parametrize("way", ["tracked", "wrapped"])
-@pytest.mark.parametrize(("seconds", "code"), [(5, 0), (9999, 1)])
+@pytest.mark.parametrize(("seconds", "code"), [(12, 0), (9999, 1)])
 def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    options, seconds = (AFTER_A_REPORT, 12) if (way, code) == ("tracked", 0) else (OPTIONS, seconds)
+    options = OPTIONS if code else AFTER_A_REPORT
     with standalone(tmp_path, "--nproc-per-node", "2", *options, script=script, arguments=(str(seconds), way)) as run:
         assert run.finish(150.0) == code, run.text() + run.logs()
-        told = [line for line in run.text().splitlines() if TOLD[way] in line]
+        told = [line for line in run.text().splitlines() if "Seamark waits until" in line]
         assert told, run.text()
         assert all("script.py:6 in upload" in line for line in told), run.text()
-        assert code or len(run.incidents()) == {"tracked": 1, "wrapped": 2}[way], run.text()
+        assert code or len(run.incidents()) == 1, run.text()
 
 
 def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None:

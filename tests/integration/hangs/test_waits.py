@@ -137,7 +137,7 @@ def test_a_stopped_rank_is_waited_for(tmp_path, undisturbed):
         assert weights_in(run.logs()) == undisturbed
 
 
-def test_the_setting_kills_a_stopped_rank_as_earlier_releases_did(tmp_path, undisturbed):
+def test_the_setting_kills_a_stopped_rank(tmp_path, undisturbed):
     with job(tmp_path, "stops", stopped=0.5) as run:
         assert run.finish() == 0, run.text() + run.logs()
         (incident,) = run.incidents()

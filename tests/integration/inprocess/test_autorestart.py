@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -123,6 +124,27 @@ def train(call: seamark.CallWrapper):
         dist.barrier()
         (HERE / f"evaluated-{RANK}").touch()
         time.sleep(60)
+    dist.barrier()
+
+train()
+"""
+
+PAUSES_THEN_HANGS = """
+os.environ.update(SEAMARK_DEADLOCK_TIMEOUT="2", SEAMARK_WAIT_TIMEOUT="10")
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    dist.init_process_group("gloo")
+    say(call)
+    call.ping()
+    if call.iteration == 0:
+        if RANK == "1":
+            time.sleep(6)
+        dist.barrier()
+        (HERE / f"paused-{RANK}").touch()
+        dist.recv(torch.ones(1), 1 - int(RANK))
+    if call.iteration == 1 and RANK == "1":
+        time.sleep(3600)
     dist.barrier()
 
 train()
@@ -370,6 +392,16 @@ def test_ranks_of_several_agents_hang_only_together(tmp_path: Path) -> None:
         assert job.finish() == [0, 0], job.text()
         assert [[one["iteration"] for one in job.said(rank)] for rank in range(2)] == [[0, 1], [0, 1]]
         assert all((tmp_path / f"evaluated-{rank}").exists() for rank in range(2)), "no alarm while one rank worked"
+
+
+def test_a_pause_is_waited_for_but_a_deadlock_and_a_blocked_rank_restart_in_process(tmp_path: Path) -> None:
+    with launched(tmp_path, TRAIN + PAUSES_THEN_HANGS, ranks=2) as job:
+        assert job.finish() == [0, 0], job.text()
+        for rank in range(2):
+            assert (tmp_path / f"paused-{rank}").exists(), job.text()
+            assert [one["iteration"] for one in job.said(rank)] == [0, 1, 2]
+            assert len(job.pids(rank)) == 1
+        assert re.search(r"rank 1 waits at \S*script.py:\d+ in train. Seamark waits \d+ s more", job.text())
 
 
 def test_a_monitors_death_ends_all_that_it_started(tmp_path: Path) -> None:

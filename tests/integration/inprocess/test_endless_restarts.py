@@ -57,7 +57,7 @@ def test_processes_are_replaced_at_the_third_time_or_at_once(fault: str, tmp_pat
 ODD_CALL = """
 import seamark, torch, torch.distributed as dist
 
-@seamark.Wrapper(idle_timeout=2)
+@seamark.Wrapper(idle_timeout=1, step_timeout=1)
 def train() -> None:
     dist.init_process_group("gloo")
     for step in range(10):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from dataclasses import dataclass, field
 
 import pytest
@@ -10,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark._worker.activity.progress import OpenSection, Phase, Timeouts
-from seamarkd.agent.rules.hang import WINDOW, HangWatch, Observed, Reading, Verdict, of_all_ranks
+from seamarkd.agent.rules.hang import WINDOW, HangWatch, Observed, Reading
 
 LIMITS = Timeouts(soft=2.0, hard=3.0, grace=5.0)
 EVERY = 0.25
@@ -245,25 +244,12 @@ def test_the_longest_intervals_of_successive_windows_are_averaged() -> None:
     assert observed.limit(5.0, 0.0) == 5.0 * (0.5 * 2.0 + 0.5 * 10.0)
 
 
-TOGETHER = Timeouts(hard=3.0, grace=5.0, idle=6.0, stepless=30.0)
+TOGETHER = Timeouts(hard=3.0, grace=5.0, idle=6.0, stepless=30.0, deadlock=6.0, unresponsive=9.0)
 
 
-def test_by_default_a_rank_that_takes_no_step_is_idle_unless_it_works() -> None:
-    worker = Worker(limits=TOGETHER).go(5.5, pings=True).go(5.5)
-    assert worker.said == []
-    worker.worked = True
-    worker.go(29.0 - 5.5)
-    assert worker.said == []
-    worker.go(1.5)
-    assert worker.verdicts[0] == "idle"
-    assert "it is busy, but took no step" in worker.said[0][2]
-
-
-def test_an_idle_verdict_is_repeated_before_it_expires() -> None:
-    worker = Worker(limits=TOGETHER).go(12.5)
-    times = [at for at, _, _ in worker.said]
-    assert set(worker.verdicts) == {"idle"}
-    assert all(later - at < 1.25 for at, later in itertools.pairwise(times))
+@pytest.mark.parametrize("worked", [False, True])
+def test_by_default_a_rank_without_steps_gets_no_verdict_of_its_own(worked: bool) -> None:
+    assert Worker(limits=TOGETHER, worked=worked).go(5.5, pings=True).go(100.0).said == []
 
 
 def test_a_worker_that_stays_in_an_abandoned_iteration_is_ended_once_it_is_idle() -> None:
@@ -276,18 +262,17 @@ def test_a_worker_that_stays_in_an_abandoned_iteration_is_ended_once_it_is_idle(
 
 @pytest.mark.parametrize("limits", [LIMITS, TOGETHER])
 def test_a_worker_held_by_a_debugger_gets_no_verdict(limits: Timeouts) -> None:
-    worker = Worker(limits=limits).go(1.0)
+    worker = Worker(limits=limits, given_up=0).go(1.0)
     worker.traced = True
     worker.go(60.0)
     worker.traced = False
     assert worker.go(0.75).said == []
 
 
-DEFAULT_RULE = Timeouts(idle=2.0, hard=3.0, stepless=10.0)
+DEFAULT_RULE = Timeouts(idle=2.0, hard=3.0, stepless=10.0, unresponsive=5.0)
 
 
-@pytest.mark.parametrize("limits", [LIMITS, DEFAULT_RULE])
-@pytest.mark.parametrize("given_up", [-1, 0])
+@pytest.mark.parametrize(("limits", "given_up"), [(LIMITS, -1), (LIMITS, 0), (DEFAULT_RULE, 0)])
 def test_a_slow_write_of_a_checkpoint_is_no_hang_but_what_follows_it_may_be(limits: Timeouts, given_up: int) -> None:
     worker = Worker(limits, given_up=given_up).go(1.0, pings=True)
     worker.is_writing = True
@@ -295,21 +280,6 @@ def test_a_slow_write_of_a_checkpoint_is_no_hang_but_what_follows_it_may_be(limi
     worker.is_writing = False
     assert worker.go(1.5).said == []
     assert worker.go(4.0).said != []
-
-
-def test_a_rank_that_was_idle_is_no_longer_reported_while_it_writes() -> None:
-    worker = Worker(DEFAULT_RULE).go(3.0)
-    before = list(worker.said)
-    worker.is_writing = True
-    assert worker.go(100.0).said == before != []
-
-
-def test_a_thread_that_saves_often_does_not_hide_a_hang() -> None:
-    worker = Worker(DEFAULT_RULE)
-    for _ in range(10):
-        worker.is_writing = not worker.is_writing
-        worker.go(1.0)
-    assert "idle" in worker.verdicts
 
 
 def test_the_timeout_of_a_section_holds_during_a_write() -> None:
@@ -324,11 +294,3 @@ def test_writes_in_the_background_do_not_shorten_the_calculated_timeout() -> Non
     worker.is_writing = False
     assert worker.go(40.0, signs=True).said == []
     assert worker.go(20.0, signs=True).said != []
-
-
-def test_the_ranks_of_a_launcher_hang_only_while_all_of_them_are_idle() -> None:
-    idle = Verdict("idle", "no step", holds=2.0)
-    assert of_all_ranks(11.0, [(10.0, idle), (10.5, idle)]) == idle._replace(holds=1.0)
-    assert of_all_ranks(11.0, [(10.0, idle), None]) is None
-    assert of_all_ranks(12.0, [(10.0, idle), (11.5, idle)]) is None
-    assert of_all_ranks(12.0, []) is None

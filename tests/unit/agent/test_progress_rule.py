@@ -1,4 +1,4 @@
-"""The default rule for hangs, as tables: the verdict for one rank, and for the whole job."""
+"""What counts as work in a wrapped function, and when a rank that does not follow an interrupt is ended."""
 
 from __future__ import annotations
 
@@ -9,61 +9,33 @@ import sys
 
 import pytest
 
-from seamark._worker.activity.progress import ProgressPage, Timeouts
-from seamarkd.agent.actions.effort import Effort, Use, works
-from seamarkd.agent.rules.hang import Clocks, judge
-from seamarkd.lighthouse.hang import all_idle
-
-DEFAULT = Timeouts(hard=30.0, grace=5.0, idle=60.0, stepless=3600.0)
-SET = Timeouts(soft=5.0, hard=90.0, grace=5.0)
+import seamark
+from seamark._worker.activity.progress import ProgressPage
+from seamarkd.agent.actions.effort import Computing, Use, works
+from seamarkd.agent.rules.hang import judge_late
 
 
 @pytest.mark.parametrize(
-    ("limits", "clocks", "kind"),
+    ("options", "idle", "given_up", "is_ended"),
     [
-        (DEFAULT, Clocks(idle=59.0, stepless=3599.0), None),
-        (DEFAULT, Clocks(idle=60.0), "idle"),
-        (DEFAULT, Clocks(idle=0.0, stepless=3600.0), "idle"),
-        (DEFAULT._replace(stepless=0.0), Clocks(idle=0.0, stepless=1e6), None),
-        # Others have given up the iteration.
-        (DEFAULT, Clocks(idle=100.0, given_up=29.0), None),
-        (DEFAULT, Clocks(idle=89.0, given_up=89.0), None),
-        (DEFAULT, Clocks(idle=90.0, given_up=30.0), "hard"),
-        (DEFAULT, Clocks(idle=1.0, given_up=3599.0), None),
-        (DEFAULT, Clocks(idle=1.0, given_up=3600.0), "hard"),
-        (DEFAULT._replace(hard=0.0), Clocks(idle=1e6, given_up=1e6), None),
-        # Timeouts that were set are exact, and judged elsewhere.
-        (SET, Clocks(idle=1e6, stepless=1e6, given_up=1e6), None),
+        ({}, 100.0, 29.0, False),
+        ({}, 89.0, 89.0, False),
+        ({}, 90.0, 30.0, True),
+        ({}, 1.0, 3599.0, False),
+        ({}, 1.0, 3600.0, True),
+        ({"idle_timeout": 300, "hard_timeout": 310}, 309.0, 309.0, False),
+        ({"idle_timeout": 300, "hard_timeout": 310}, 310.0, 10.0, True),
+        ({"hard_timeout": None}, 1e6, 1e6, False),
+        ({"idle_timeout": None}, 1e6, 1e6, False),
+        # A soft timeout is exact, and judged elsewhere.
+        ({"soft_timeout": 5.0}, 1e6, 1e6, False),
     ],
 )
-def test_a_rank_is_idle_after_too_long_without_work_or_without_a_step(
-    limits: Timeouts, clocks: Clocks, kind: str | None
+def test_a_rank_that_stays_in_an_aborted_iteration_is_ended_after_the_hard_timeout(
+    options: dict[str, float | None], idle: float, given_up: float, is_ended: bool
 ) -> None:
-    verdict = judge(limits, clocks)
-    assert (verdict.kind if verdict else None) == kind
-
-
-def test_the_verdict_names_the_limit_that_was_exceeded() -> None:
-    idle, works_on = judge(DEFAULT, Clocks(61.0)), judge(DEFAULT, Clocks(0.0, 3601.0))
-    assert idle is not None
-    assert works_on is not None
-    assert "no visible work for 61.0 s (60 s are allowed)" in idle.text
-    assert "it is busy, but took no step for 3601.0 s (3600 s are allowed)" in works_on.text
-
-
-@pytest.mark.parametrize(
-    ("idle", "returned", "hangs"),
-    [
-        ({"a": 12.0, "b": 12.0}, (), True),
-        ({"a": 12.0}, (), False),
-        ({"a": 12.0}, ("b",), True),
-        ({"a": 12.0, "b": 10.0}, (), False),
-    ],
-)
-def test_a_job_hangs_once_all_its_ranks_are_idle(
-    idle: dict[str, float], returned: tuple[str, ...], hangs: bool
-) -> None:
-    assert all_idle(10.0, {"a", "b"}, returned, idle) is hangs
+    limits = seamark.Wrapper(**options).timeouts._replace(idle=600.0, stepless=3600.0)
+    assert (judge_late(limits, idle=idle, given_up=given_up) is not None) is is_ended
 
 
 START = Use({1: 5.0, 2: 1.0}, {7: 3.0}, disk=1_000, faults=50, waits_for_disk=False)
@@ -103,21 +75,19 @@ while True:
 """
 
 
-@pytest.mark.parametrize(
-    ("turns", "moves", "expected"), [(2, 2, True), (1, 2, False), (2, 1, False)], ids=["works", "locked", "loops"]
-)
-def test_processor_time_is_no_work_under_a_held_lock_or_in_a_loop(turns: int, moves: int, expected: bool) -> None:
+@pytest.mark.parametrize(("turns", "expected"), [(2, True), (1, False)], ids=["works", "locked"])
+def test_processor_time_is_no_work_under_a_held_lock(turns: int, expected: bool) -> None:
     page = ProgressPage.from_env(environ={})
-    page.turns = page.moves = 1
+    page.turns = 1
     with subprocess.Popen([sys.executable, "-IS", "-c", SPINS]) as worker:
         try:
-            effort = Effort(worker.pid, page)
+            computing = Computing(worker.pid, page)
             os.waitpid(worker.pid, os.WUNTRACED)
-            assert effort.has_worked(0.0)
-            page.turns, page.moves = turns, moves
+            assert not computing.has_worked(0.0, window=1.0)
+            page.turns = turns
             worker.send_signal(signal.SIGCONT)
             os.waitpid(worker.pid, os.WUNTRACED)
-            assert effort.has_worked(1.0) is expected
+            assert computing.has_worked(1.0, window=1.0) is expected
         finally:
             worker.kill()
-    assert effort.has_worked(2.0), "a worker that can't be seen does not count as idle"
+    assert computing.has_worked(2.0, window=1.0), "a worker that can't be seen does not count as idle"

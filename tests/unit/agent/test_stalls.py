@@ -1,13 +1,13 @@
-"""What an agent reports about a stalled rank outside the wrapper, on a simulated clock."""
+"""What an agent reports about a stalled rank, on a simulated clock."""
 
 from __future__ import annotations
 
 import pytest
 
-from seamark._protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED
+from seamark._protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, Stall
 from seamark._worker.activity.progress import Activity, OpenSection, Phase, Timeouts
 from seamarkd.agent.actions.effort import Use, computes
-from seamarkd.agent.rules.hang import HangWatch, Reading
+from seamarkd.agent.rules.hang import HangWatch, Reading, judge_independent
 
 LIMITS = Timeouts(hard=30.0, grace=5.0, idle=600.0, stepless=3600.0, deadlock=60.0)
 IN_LOOP = Reading(Phase.WORKING, -1, 0, 5, 0, LIMITS, (), False, activity=Activity.ELSEWHERE, stopped_timeout=0.0)
@@ -69,6 +69,38 @@ def test_the_time_at_a_debuggers_prompt_counts_for_no_timeout():
     rank.go(5000, activity=Activity.DEBUGGER)
     assert rank.go(1, activity=Activity.ELSEWHERE) is None
     assert rank.verdicts == []
+
+
+def test_a_rank_that_was_stalled_is_not_reported_while_it_writes():
+    rank = Rank()
+    assert rank.go(90) is not None
+    assert rank.go(100, is_writing=True) is None
+
+
+def test_a_thread_that_saves_often_does_not_hide_a_stall():
+    rank = Rank()
+    for _ in range(10):
+        rank.go(10, is_writing=True)
+        stall = rank.go(10, is_writing=False)
+    assert stall == (ELSEWHERE, 100, 100)
+
+
+@pytest.mark.parametrize(
+    ("activity", "seconds", "is_ended"),
+    [
+        (ELSEWHERE, 599, False),
+        (ELSEWHERE, 600, True),
+        (IN_COLLECTIVE, 599, False),
+        (IN_COLLECTIVE, 600, True),
+        (COMPUTES, 3599, False),
+        (COMPUTES, 3600, True),
+        (IN_DEBUGGER, 9999, False),
+    ],
+)
+def test_an_independent_rank_is_ended_after_its_wait_or_step_timeout(activity, seconds, is_ended):
+    stall = Stall(0, activity, seconds, seconds, deadlock_timeout=60.0, wait_timeout=600.0, step_timeout=3600.0)
+    assert (judge_independent([stall]) is not None) is is_ended
+    assert judge_independent([stall, Stall(1)]) is None
 
 
 def test_a_stopped_rank_is_also_named_outside_of_its_loop():

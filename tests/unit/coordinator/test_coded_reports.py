@@ -90,7 +90,7 @@ def test_a_bad_step_is_recognized_in_a_script_that_records_its_errors():
 
 
 def test_only_the_wrapper_marks_an_exception_as_one_that_comes_again():
-    assert describe(KeyError("x"), 3).is_own
+    assert describe(KeyError("x"), is_own=True).is_own
     assert not describe(ConnectionError("lost")).is_own
 
 

@@ -16,7 +16,7 @@ from seamark._protocol.messages import (
     Stall,
     Wait,
 )
-from seamarkd.coordinator.model.failures.waits import JobWaits, judge
+from seamarkd.common.waits import JobWaits, judge
 from seamarkd.views.protection import describe_wait
 from seamarkd.views.text import time_of_day
 

@@ -251,16 +251,6 @@ def test_a_new_generation_starts_at_the_next_multiple_of_100_iterations(running:
     assert (quorum.iteration, quorum.restarts) == (100, 1)
 
 
-def test_a_job_hangs_once_each_member_has_returned_or_makes_no_progress(running: Bench) -> None:
-    idle = Cause(kind="hang", text="no progress")
-    running.complete(0, 1)
-    running.fault(2, idle, holds=5.0)
-    assert running.published(FailureEvent) == []
-    for rank in (3, 2):
-        running.fault(rank, idle, holds=5.0)
-        assert [event.failure.cause.kind for event in running.published(FailureEvent)] == ["hang"]
-
-
 def test_no_member_is_released_before_all_have_completed(running: Bench) -> None:
     running.complete(0, 1, 2)
     assert running.sent(Completed) == []

@@ -20,6 +20,7 @@ from seamark._protocol.messages.base import (
 )
 from seamark._protocol.messages.ranks import Cause, Member
 from seamark._protocol.messages.replicas import Replica
+from seamark._protocol.messages.waits import Wait
 
 
 class RankPlace(Part, frozen=True):
@@ -129,6 +130,7 @@ class EventBeat(Message, frozen=True):
     """The lighthouse publishes the last event number of each job regularly, so that subscribers notice missed events.
 
     ``waiting`` says, for each job whose members wait for a quorum, what the quorum waits for.
+    ``stalled`` says, for each job whose wrapped function has made no progress for long, what its ranks wait for.
     """
 
     type_id = 33
@@ -136,6 +138,7 @@ class EventBeat(Message, frozen=True):
     epoch: Count
     latest: dict[str, int]
     waiting: dict[str, Text]
+    stalled: dict[str, Wait] = {}
 
 
 class GroupMember(Part, frozen=True):

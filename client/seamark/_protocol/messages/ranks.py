@@ -6,7 +6,6 @@ from typing import Literal
 
 from seamark._protocol.messages.base import (
     Count,
-    Duration,
     Iteration,
     Message,
     Moment,
@@ -17,6 +16,7 @@ from seamark._protocol.messages.base import (
     Text,
 )
 from seamark._protocol.messages.jobs import StoreAddress
+from seamark._protocol.messages.waits import Stall
 
 
 class Cause(Part, frozen=True):
@@ -154,11 +154,23 @@ class MemberFaulted(Message, frozen=True):
     iteration: Iteration
     cause: Cause
     occurred_at: Moment
-    holds: Duration = 0.0
-    """How many seconds a stall report stays valid, or 0.0 for an actual fault.
 
-    A stalled member may just be waiting for another one, so a stall is a fault only when all members report it.
+
+class MemberStalled(Message, frozen=True):
+    """An agent tells the lighthouse what a rank in a wrapped function does, for as long as it makes no progress.
+
+    ``step``: how far the function has got in this iteration. ``stall`` is None once the rank makes progress again.
     """
+
+    type_id = 19
+    direction = "agent -> lighthouse"
+    answer = ""
+    job: Name
+    member: Name
+    incarnation: Name
+    iteration: Iteration
+    step: Count
+    stall: Stall | None
 
 
 class StoreLost(Message, frozen=True):

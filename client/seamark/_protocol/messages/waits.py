@@ -11,7 +11,7 @@ SILENT_HOST = "silent host"
 
 
 class Stall(Part, frozen=True):
-    """What a rank outside the restart wrapper does while it makes no progress. A timeout of 0 means no limit.
+    """What a rank does while it makes no progress. A timeout of 0 means no limit.
 
     Attributes:
         rank: the rank; its own number if a launcher has started it.
@@ -22,7 +22,7 @@ class Stall(Part, frozen=True):
         deadlock_timeout: how long all ranks may wait in collectives.
         wait_timeout: how long this rank may do no work.
         step_timeout: how long this rank may make no progress, even if it computes.
-        is_first_step: whether the process has completed no step yet. The step timeout does not apply then.
+        is_first_step: whether the loop or iteration has had no step yet. The step timeout does not apply then.
     """
 
     rank: Count

@@ -30,18 +30,16 @@ PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 MEMFD_NAME = "seamark-progress"
 MAX_CANARIES = 4
 MOST_LAUNCHED = 64
-LONGER = 30
-"""The idle timeout multiplier for a line known to be slow. By default it gives 30 minutes, like Gloo's timeout."""
 
 _MAGIC = int.from_bytes(b"SEAMARK", "big")
-_VERSION = 1
+_VERSION = 2
 _SIGNATURE = _MAGIC << 8 | _VERSION
 
 # The word of each field. A new field gets a new word; if a field changes its meaning, _VERSION rises.
 _SIGNED, _OWNER, _INCARNATION, _PINGS, _ITERATION, _STEP, _CHECKPOINT, _WRAPPED, _GOODBYE = range(9)
 _CANARIES = range(9, 9 + MAX_CANARIES)
 _DISCARDED, _PHASE, _SIGNS, _SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _PINGS_BEFORE, _SAFETY = range(13, 23)
-_IDLE, _STEPLESS, _TURNS, _MONITOR, _GPU, _STACKS_SIGNAL, _STACKS_FILE, _MOVES, _SAVING = range(23, 32)
+_IDLE, _STEPLESS, _TURNS, _MONITOR, _GPU, _STACKS_SIGNAL, _STACKS_FILE, _UNRESPONSIVE, _SAVING = range(23, 32)
 # Each open section has its number among all openings (0: closed), its timeout in ms (0: none), and its name.
 _SECTION_WORDS, _NAME_WORDS, MAX_SECTIONS = 8, 6, 16
 _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
@@ -56,9 +54,7 @@ _FIELD_BITS = 21
 # The fields of ``KeptSnapshots``. The first word is 0 until there are any.
 _SNAPSHOTS = (*range(464, 473), 477, 478)
 _DEADLOCK, _ACTIVITY, _ADVANCES, _LAST_SECTION = range(473, 477)
-_TIMEOUTS = (_SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _SAFETY, _IDLE, _STEPLESS, _DEADLOCK)
-# The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
-_SLOW_PING = 479
+_TIMEOUTS = (_SOFT, _HARD, _GRACE, _INITIAL, _OUTSIDE, _SAFETY, _IDLE, _STEPLESS, _DEADLOCK, _UNRESPONSIVE)
 # How far the function has got since it was entered (``_worker/activity/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
 _INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _UNWRAPPED_LOOP, _TRAINING = range(488, 493)
@@ -117,10 +113,10 @@ _PHASES = tuple(Phase)
 
 
 class Activity(enum.IntEnum):
-    """What the main thread of a rank outside the wrapper did when it was last observed."""
+    """What the main thread of a rank did when it was last observed."""
 
     UNOBSERVED = 0
-    """The rank is in the wrapper, outside of its training loops, or of release 0.5.0 or older."""
+    """The rank is in no tracked loop or wrapped function, or has timeouts of its own there."""
     ELSEWHERE = 1
     """Anything but the following."""
     COLLECTIVE = 2
@@ -149,22 +145,18 @@ class Timeouts(NamedTuple):
     """If set, a limit is computed: this many times the longest observed duration, if that is less than the given
     limit."""
     idle: float = 0.0
-    """How long all ranks may make no step and do no visible work before the job counts as hanging."""
+    """How long the rank may do no work while no rank makes progress."""
     stepless: float = 0.0
-    """How long after their last step ranks may stay busy before the job is considered hung."""
+    """How long the rank may compute while no rank makes progress."""
     deadlock: float = 0.0
-    """How long all ranks may wait in collectives or for their GPUs. It applies only outside the wrapper."""
+    """How long all ranks may wait in collectives or for their GPUs."""
+    unresponsive: float = 0.0
+    """How long a rank that could not be interrupted may have done no work before it is killed."""
 
     @property
     def shortest(self) -> float:
         """The shortest of ``idle``, ``stepless`` and ``deadlock``, and at most a minute."""
         return min(filter(None, (self.idle, self.stepless, self.deadlock, 60.0)))
-
-    @property
-    def longer_idle(self) -> float:
-        """The extended idle timeout, which replaces ``idle`` in a step that reaches a line known to be slow."""
-        longer = LONGER * self.idle
-        return max(self.idle, min(longer, self.stepless or longer))
 
 
 class OpenSection(NamedTuple):
@@ -271,9 +263,7 @@ class ProgressPage:
     signs = _Number(_SIGNS)
     """The number of signs of life of the main thread."""
     turns = _Number(_TURNS)
-    """How often the thread that talks to the agent has run Python; 0 for a worker of an older release."""
-    moves = _Number(_MOVES)
-    """How many checks found the main thread outside an infinite loop; 0 for a worker of an older release."""
+    """How often the thread that talks to the agent has run Python."""
     monitor = _Number(_MONITOR)
     """The native id of the thread that talks to the agent; 0 if unknown."""
     uses_gpu = _Flag(_GPU)
@@ -287,7 +277,7 @@ class ProgressPage:
     goodbye = _Flag(_GOODBYE)
     """Whether the worker's interpreter is ending normally."""
     call = _Number(_CALL)
-    """The number of the wrapped call, from 1; 0 for a worker of an older release, or without such a call."""
+    """The number of the wrapped call, from 1; 0 without such a call."""
     pings_at_entry = _Number(_PINGS_AT_ENTRY)
     """The number of calls of `ping` before the function was last entered. The next fields are as in ``Reached``."""
     optimizer_steps = _Number(_OPTIMIZER_STEPS)
@@ -441,18 +431,9 @@ class ProgressPage:
 
     def _begin(self, phase: Phase) -> None:
         self._words[_PINGS_BEFORE] = self._words[_PINGS]
-        self._words[_SLOW_PING] = self._words[_LAST_SECTION] = 0
+        self._words[_LAST_SECTION] = 0
         self._words[_PHASE] = phase
         self.sign()
-
-    def be_patient_after(self, pings: int) -> None:
-        """Requests the extended idle timeout while the ping count equals ``pings``. The next ping or phase ends it."""
-        self._words[_SLOW_PING] = pings + 1
-
-    @property
-    def is_patient(self) -> bool:
-        """Whether the extended idle timeout currently applies."""
-        return self._words[_SLOW_PING] == self._words[_PINGS] + 1
 
     def sign(self) -> None:
         """Counts a sign of life of the main thread, without counting it as training progress."""
@@ -464,10 +445,6 @@ class ProgressPage:
         self._words[_GPU] = uses_gpu
         self._words[_TURNS] += 1
 
-    def move(self) -> None:
-        """Note that the main thread is not in an endless loop, as far as this can be told."""
-        self._words[_MOVES] += 1
-
     def describe(self, activity: Activity, line: str) -> None:
         """Records what the main thread does and at which line. A long line loses its start, which is a directory."""
         size = 8 * (_LINE.stop - _LINE.start)
@@ -477,7 +454,9 @@ class ProgressPage:
     @property
     def activity(self) -> Activity:
         """What the main thread did when it was last observed."""
-        return _ACTIVITIES[self._words[_ACTIVITY] % len(_ACTIVITIES)] if self.in_plain_loop else Activity.UNOBSERVED
+        if self.phase is Phase.WORKING and (self.in_plain_loop or self.wrapped):
+            return _ACTIVITIES[self._words[_ACTIVITY] % len(_ACTIVITIES)]
+        return Activity.UNOBSERVED
 
     @property
     def line(self) -> str:
@@ -575,7 +554,7 @@ class ProgressPage:
 
     @property
     def identity(self) -> Identity | None:
-        """The worker that this page belongs to; None if the page was not created by a recent enough fork server."""
+        """The worker that this page belongs to; None if no fork server has created the page."""
         text = bytes(self._words[_NAMES:])[: self._words[_NAMES_BYTES]]
         if not text:
             return None

@@ -16,7 +16,6 @@ from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
 from seamark._base.user_code import SEAMARK
 from seamark._failures.exceptions import causes
-from seamark._failures.repeats import after
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause
 
@@ -27,11 +26,10 @@ _PEER_WENT_AWAY = re.compile(
 )
 
 
-def describe(error: BaseException, steps: int | None = None) -> Cause:
+def describe(error: BaseException, *, is_own: bool = False) -> Cause:
     """Describes an exception with passwords redacted, and flags it if it merely reports a lost peer.
 
-    ``steps`` is the number of steps that the function had completed, or None if this failure should never count as a
-    repeated failure.
+    ``is_own`` says that the exception is expected to come again unless the wrapped function makes progress.
     """
     told = traceback.TracebackException.from_exception(error, compact=True)
     while len(told.stack) > 1 and told.stack[0].filename.startswith(SEAMARK + os.sep):
@@ -42,10 +40,10 @@ def describe(error: BaseException, steps: int | None = None) -> Cause:
     text = shortened(without_passwords(f"{summary}\n{text}"), TEXT_LIMIT).rstrip()
     return Cause(
         kind="exception",
-        text=text if steps is None else f"{text}\n{after(steps)}",
+        text=text,
         communication=is_communication_error(error),
         code=_code_of(error),
-        is_own=steps is not None,
+        is_own=is_own,
     )
 
 

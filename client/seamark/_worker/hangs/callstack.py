@@ -63,13 +63,6 @@ def collective(calls: Iterable[StackFrame]) -> str:
     return inside[-1] if inside else ""
 
 
-def own_line(calls: Sequence[StackFrame]) -> StackFrame | None:
-    """Returns the innermost frame of user code in a stack, or None if the thread is waiting for other ranks."""
-    if not calls or collective(calls) or _WAITS.search(calls[0].file) or calls[0].file.startswith(_SEAMARK):
-        return None
-    return next(iter(in_users_code(calls)), None)
-
-
 def waits_for_ranks(calls: Sequence[StackFrame], helpers: Sequence[Sequence[StackFrame]] = ()) -> bool:
     """Whether a thread that is blocked in native code waits for other ranks or for its GPU, judging by its stack.
 

@@ -1,4 +1,4 @@
-"""Tells the agent what a rank outside the wrapper does while it completes no step.
+"""Tells the agent what a rank in a tracked loop or a wrapped function does while it completes no step.
 
 The thread that talks to the agent looks at the rank about once a second. As long as steps follow each other it only
 measures them. After a few seconds without one, it writes to the progress page whether batches, forward passes or
@@ -20,6 +20,7 @@ from seamark._worker.hangs.callstack import StackFrame, in_debugger, in_users_co
 from seamark._worker.hangs.stacks import helper_calls, main_calls
 from seamark._worker.hangs.stall_timeouts import PAUSES, StallSettings, stall_timeouts
 from seamark._worker.hangs.thread_times import name_gloo_threads
+from seamark._worker.hangs.timeouts import GRACE, HARD, INTERRUPTED_AFTER
 
 OBSERVED_AFTER, PROBED_AFTER = 1 / 30, 1 / 4
 """The fractions of the shortest timeout after which a stall is observed, and after which forward passes are, too."""
@@ -30,10 +31,19 @@ LEAST_FAULTS = 100
 
 
 class StallObserver:
-    """Publishes the timeouts and the activity of one rank on its progress page."""
+    """Publishes the timeouts and the activity of one rank on its progress page.
 
-    def __init__(self, page: ProgressPage, settings: StallSettings) -> None:
-        self._page, self._settings = page, settings
+    Args:
+        page: the rank's progress page.
+        settings: the timeouts of the hang rule that the user has set.
+        of_wrapper: the wrapper's timeouts for this rank alone; None in a tracked loop outside the wrapper.
+    """
+
+    def __init__(self, page: ProgressPage, settings: StallSettings, of_wrapper: Timeouts | None = None) -> None:
+        self._page = page
+        self._settings = settings
+        self._is_plain_loop = of_wrapper is None
+        self._own_timeouts = of_wrapper or Timeouts(hard=HARD - INTERRUPTED_AFTER, grace=GRACE)
         self._forward = ForwardProbe()
         self._group_timeout = 0.0
         self._published = Timeouts()
@@ -45,7 +55,7 @@ class StallObserver:
         self._faults = self._ticks = 0
 
     def begin(self) -> None:
-        """Publishes the timeouts of a loop that starts now."""
+        """Publishes the timeouts of a loop or an iteration that starts now."""
         self._looked_at, self._pings, self._counts = None, self._page.pings, None
         self._in_step = self._in_pause = 0.0
         self._group_timeout = given_group_timeout()
@@ -73,7 +83,8 @@ class StallObserver:
             with suppress(OSError, RuntimeError):
                 self._observe(has_run_python=signs != self._signs)
         # If the loop has just ended, the page may have the timeouts of a wrapped function.
-        if (timeouts := self._timeouts()) != self._published and page.in_plain_loop:
+        timeouts = self._timeouts()
+        if timeouts != self._published and page.in_plain_loop == self._is_plain_loop:
             page.timeouts = self._published = timeouts
 
     def _end_pause(self) -> None:
@@ -82,13 +93,15 @@ class StallObserver:
         self._forward.disarm()
 
     def _timeouts(self) -> Timeouts:
-        return stall_timeouts(self._settings, PAUSES, self._group_timeout, uses_gpu=gpu.is_used())
+        chosen = stall_timeouts(self._settings, PAUSES, self._group_timeout, uses_gpu=gpu.is_used())
+        return self._own_timeouts._replace(idle=chosen.idle, stepless=chosen.stepless, deadlock=chosen.deadlock)
 
     def _observe(self, *, has_run_python: bool) -> None:
         before, self._counts = self._counts, (batches_taken(), collectives_issued(), self._forward.passes)
-        if before is None:
-            name_gloo_threads()
-        elif before != self._counts:
+        # A wrapped function creates its process groups after `begin`.
+        self._group_timeout = max(self._group_timeout, given_group_timeout())
+        name_gloo_threads()
+        if before is not None and before != self._counts:
             self._page.advances += 1
             self._end_pause()
         elif self._in_pause >= PROBED_AFTER * self._page.timeouts.shortest:
@@ -108,7 +121,6 @@ class StallObserver:
 
         With a GPU the CPU time does not count, because the driver spins while it waits.
         """
-        # After a fork, Python 3.11 still has the parent's id in ``main_thread().native_id``.
         fields = stat_fields(f"/proc/self/task/{os.getpid()}/stat")
         faults, ticks = int(fields[7]) + int(fields[9]), int(fields[11]) + int(fields[12])
         is_asleep, allocates = fields[0] == "S" and ticks == self._ticks, faults - self._faults >= LEAST_FAULTS

@@ -1,4 +1,4 @@
-"""Chooses the hang timeouts of a training loop outside the wrapper, from the settings and from the run's history.
+"""Chooses the hang timeouts of a tracked loop or a wrapped function, from the settings and from the run's history.
 
 A timeout that the user has set applies exactly. A default grows with the pauses that the run has had, because a pause
 that has ended once is probably healthy the next time, too. This module does no I/O.
@@ -9,14 +9,18 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from collections.abc import Mapping
+from datetime import timedelta
+from types import EllipsisType
 from typing import NamedTuple
 
 from seamark._base.job_settings import DEADLOCK_TIMEOUT, STEP_TIMEOUT, WAIT_TIMEOUT
 from seamark._worker.activity.progress import Timeouts
-from seamark._worker.hangs.timeouts import GRACE, HARD, IDLE, STEP
+from seamark._worker.hangs.timeouts import limit
 
 DEADLOCK, WAIT = 60.0, 600.0
 """The shortest default timeouts in seconds: for ranks that all wait in collectives, and for a rank that is idle."""
+STEP = 3600.0
+"""The shortest default timeout in seconds for a rank that computes."""
 USUAL_STEPS, LONGEST_PAUSES = 10, 5
 """The multiples of the usual step and of the longest pause below which these two defaults never fall."""
 STEPS_KEPT = 9
@@ -38,6 +42,30 @@ class StallSettings(NamedTuple):
         """
         return cls(DEADLOCK_TIMEOUT.read(environ), WAIT_TIMEOUT.read(environ), STEP_TIMEOUT.read(environ))
 
+    @classmethod
+    def of_wrapper(
+        cls, idle: float | timedelta | EllipsisType | None, step: float | timedelta | EllipsisType | None
+    ) -> StallSettings:
+        """Converts the wrapper's ``idle_timeout`` and ``step_timeout``, which are ``...`` if they are not given.
+
+        Raises:
+            ValueError: a timeout is not above 0.
+        """
+        if idle is None:
+            return cls(0.0, 0.0, 0.0)
+        idle_seconds = None if idle is ... else limit(idle)
+        step_seconds = None if step is ... else limit(step)
+        return cls(idle_seconds, idle_seconds, step_seconds)
+
+    def merged(self, other: StallSettings) -> StallSettings:
+        """Returns the timeouts that either has set. Where both have, the longer one applies."""
+        return StallSettings(*map(_longer, self, other))
+
+
+def _longer(first: float | None, second: float | None) -> float | None:
+    given = [timeout for timeout in (first, second) if timeout is not None]
+    return 0.0 if 0.0 in given else max(given, default=None)
+
 
 class Pauses:
     """The times that this process has needed for its steps, and the longest pause of its run.
@@ -53,6 +81,10 @@ class Pauses:
     def add_step(self, seconds: float) -> None:
         """Records the duration of a step."""
         self._steps.append(seconds)
+
+    def forget_steps(self) -> None:
+        """Makes the next step count as the first one, because it has to connect the ranks again."""
+        self._steps.clear()
 
     def add_pause(self, seconds: float) -> None:
         """Records a pause that has ended."""
@@ -79,4 +111,4 @@ def stall_timeouts(settings: StallSettings, pauses: Pauses, group_timeout: float
         deadlock = max(DEADLOCK, USUAL_STEPS * (pauses.usual_step or 0.0))
     if step is None:
         step = max(STEP, wait, deadlock) if wait else 0.0
-    return Timeouts(hard=HARD - IDLE, grace=GRACE, idle=wait, stepless=step, deadlock=deadlock)
+    return Timeouts(idle=wait, stepless=step, deadlock=deadlock)

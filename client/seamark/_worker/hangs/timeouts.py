@@ -10,12 +10,13 @@ from types import EllipsisType
 from seamark._base.exceptions import TimeoutError
 from seamark._worker.activity.progress import Timeouts
 
-IDLE, STEP, HARD, GRACE = 60.0, 3600.0, 90.0, 5.0
-"""The default timeouts, in seconds."""
-MORE_TIME = (
-    "put the line into `with seamark.section(NAME, timeout=SECONDS):`, "
-    "or raise SEAMARK_WAIT_TIMEOUT (with seamark.Wrapper: idle_timeout)"
-)
+HARD = 90.0
+"""The default ``hard_timeout``, in seconds."""
+INTERRUPTED_AFTER = 60.0
+"""The seconds of ``hard_timeout`` that come before the interrupt, unless the script sets that timeout, too."""
+GRACE = 5.0
+"""The default seconds between SIGTERM and SIGKILL."""
+MORE_TIME = "put the line into `with seamark.section(NAME, timeout=SECONDS):`, or raise SEAMARK_WAIT_TIMEOUT"
 """The fix that messages suggest for slow work that looks like a hang."""
 
 
@@ -25,6 +26,11 @@ def seconds(duration: float | timedelta) -> float:
     if not length > 0:
         raise ValueError(f"a timeout must be more than 0 seconds, not {duration}")
     return length
+
+
+def limit(timeout: float | timedelta | None) -> float:
+    """Converts a timeout to seconds, and None to 0.0, which means no limit."""
+    return 0.0 if timeout is None else seconds(timeout)
 
 
 def call_within(timeout: float, what: str, function: Callable[[], object]) -> None:
@@ -57,31 +63,29 @@ def timeouts(
     initial: float | timedelta | None,
     outside: float | timedelta | None,
     safety: float | None = None,
-    idle: float | timedelta | None = None,
-    step: float | timedelta | None = None,
+    idle: float | timedelta | EllipsisType | None = ...,
 ) -> Timeouts:
-    """The timeouts of a worker; None means no limit. Raises a ValueError if one is out of range.
+    """Returns the timeouts that apply to each rank alone; None means no limit, and ``...`` that none was given.
 
-    If ``soft`` is given, it applies exactly and to each rank alone. Otherwise (``...``) ``idle`` and ``step`` apply, to
-    all ranks together.
+    Raises:
+        ValueError: a timeout is out of range.
     """
     if safety is not None and not 1.0 < safety < float("inf"):
         raise ValueError(
             f"timeout_safety_factor={safety:g} must be more than 1: a step may take longer than those before it"
         )
-    together = isinstance(soft, EllipsisType)
-    first = idle if isinstance(soft, EllipsisType) else soft
-    times = [0.0 if timeout is None else seconds(timeout) for timeout in (first, hard, grace, initial, outside)]
-    interrupted, ended, *_ = times
+    first = idle if soft is ... else soft
+    interrupted = INTERRUPTED_AFTER if first is ... else limit(first)
+    ended = limit(hard)
     if interrupted and ended and ended <= interrupted:
-        name = "idle_timeout" if together else "soft_timeout"
+        name = "idle_timeout" if soft is ... else "soft_timeout"
+        shorter = f"{interrupted:g} s, unless {name} is shorter" if first is ... else f"{name}={interrupted:g} s"
         raise ValueError(
-            f"hard_timeout={ended:g} s must be more than {name}={interrupted:g} s: "
+            f"hard_timeout={ended:g} s must be more than {shorter}: "
             "a rank is interrupted first, and killed only if that does not help"
         )
-    found = Timeouts(*times)._replace(safety=safety or 0.0)
-    if not together:
+    found = Timeouts(interrupted, ended, limit(grace), limit(initial), limit(outside), safety or 0.0)
+    if soft is not ...:
         return found
     # Without a soft timeout the hard one counts from the interrupt.
-    after = max(0.0, ended - interrupted)
-    return found._replace(soft=0.0, hard=after, idle=interrupted, stepless=0.0 if step is None else seconds(step))
+    return found._replace(soft=0.0, hard=max(0.0, ended - interrupted), unresponsive=ended if interrupted else 0.0)

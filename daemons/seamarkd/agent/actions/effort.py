@@ -2,12 +2,10 @@
 
 CPU time is ignored for threads that may be busy-waiting. On a GPU these are the main thread and the autograd threads:
 the driver spins until a collective completes, even if it never does. While native code holds the GIL, any thread may be
-spinning. In these cases page faults count instead, since a worker allocates memory while it loads a file. The worker
-itself reports when its main thread is in an infinite Python loop (``hangs/endless_loops.py``); then page faults are
-ignored too.
+spinning. In these cases page faults count instead, since a worker allocates memory while it loads a file.
 
-`Effort` takes the slightest activity for work, because the wrapper interrupts an idle rank after a minute. Outside the
-wrapper an idle rank has ten minutes, so `Computing` can ignore NCCL's threads and a logger that samples metrics.
+In a tracked loop only heavy use counts (`computes`), so that a logger that samples metrics does not hide a hang. A
+wrapped function also contains its setup, such as a slow download, so the slightest activity counts there (`works`).
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ FAULT_RATE = 10
 LEAST_FAULTS = 100
 """Minimum number of page faults that count as work. A busy-waiting worker causes none."""
 COMPUTING_SHARE, COMPUTING_DISK_RATE, COMPUTING_FAULT_RATE = 0.1, 1 << 20, 1_000
-"""The fraction of one CPU, and the bytes and page faults per second, from which a rank outside the wrapper computes."""
+"""The fraction of one CPU, and the bytes and page faults per second, from which a rank in a tracked loop computes."""
 
 
 class Use(NamedTuple):
@@ -84,7 +82,7 @@ def computes(seconds: float, before: Use, after: Use, spinning: Collection[int] 
 
 
 class Computing:
-    """Samples the resource usage of a stalled worker outside the wrapper, to tell whether it computes.
+    """Samples the resource usage of a stalled worker, to tell whether it computes.
 
     Attributes:
         computes: the result for the latest window.
@@ -117,7 +115,8 @@ class Computing:
             # NCCL and the network's libraries poll in threads without names.
             spinning = use.threads.keys() - {self._pid, *autograd_threads(self._pid, use.threads)}
         since, before = self._start or (now, use)
-        has_worked = computes(max(window, now - since), before, use, spinning)
+        is_work = computes if page.in_plain_loop else works
+        has_worked = is_work(max(window, now - since), before, use, spinning)
         if has_worked or now - since >= window:
             self._start, self.computes = (now, use), has_worked
         else:
@@ -125,47 +124,6 @@ class Computing:
             spun = {thread: use.threads[thread] for thread in spinning}
             self._start = since, before._replace(threads=before.threads | spun)
         return has_worked
-
-
-class Effort:
-    """Samples one worker's resource usage to tell whether the worker is active."""
-
-    def __init__(self, pid: int, page: ProgressPage) -> None:
-        self._pid = pid
-        self._page = page
-        self._before: Use | None = None
-        self._since = 0.0
-        self._signs = self._turns = self._moves = -1
-
-    def has_worked(self, now: float) -> bool:
-        """Whether the worker was active since the last call that returned True. The first call returns True."""
-        page = self._page
-        locked = page.turns == self._turns != 0
-        in_native_code = page.signs == self._signs
-        loops = not locked and page.moves == self._moves != 0
-        self._signs, self._turns, self._moves = page.signs, page.turns, page.moves
-        try:
-            use = _use_of(self._pid, page)
-        except OSError:
-            # It is unknown whether the worker is idle.
-            return True
-        spinning: Collection[int] = ()
-        if locked:
-            spinning = use.threads.keys()
-        elif page.uses_gpu and in_native_code:
-            spinning = {self._pid, *autograd_threads(self._pid, use.threads)}
-        elif loops:
-            spinning = {self._pid}
-        before = self._before
-        if before is not None and loops:
-            use = use._replace(faults=before.faults)
-        if before is not None and not works(now - self._since, before, use, spinning):
-            # The time that a thread spent in a loop must not count later, when the thread has left the loop.
-            looped = {thread: use.threads[thread] for thread in spinning if thread in use.threads}
-            self._before = before._replace(threads=before.threads | looped)
-            return False
-        self._before, self._since = use, now
-        return True
 
 
 def _use_of(worker: int, page: ProgressPage) -> Use:

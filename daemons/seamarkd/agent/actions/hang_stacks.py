@@ -18,18 +18,30 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark._base.proc import stat_fields
-from seamark._protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
-from seamark._worker.activity.progress import Activity, Phase, ProgressPage
+from seamark._protocol.messages import (
+    RANKS,
+    Cause,
+    Failure,
+    FailureEvent,
+    MemberStalled,
+    Stall,
+    Stamps,
+    Timeline,
+    Whereabouts,
+)
+from seamark._worker.activity.progress import Phase, ProgressPage
 from seamark._worker.hangs.callstack import collective, dumped_threads, in_users_code
 from seamarkd.agent.actions.launched_ranks import LaunchedRanks
 from seamarkd.agent.actions.worker_watch import LOCKED_AFTER, Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent
-from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToWorker
-from seamarkd.agent.rules.hang import STOPPED_TIMEOUT, Verdict, stopped_timeout
+from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToLighthouse, ToWorker
+from seamarkd.agent.rules.hang import Verdict, judge_independent, stopped_timeout
 from seamarkd.agent.rules.signals import handles
+from seamarkd.agent.rules.state import Worker
 from seamarkd.common.counts import counted
 
 log = logging.getLogger(__name__)
@@ -42,6 +54,8 @@ PAUSE = 0.02
 MOST_CALLS = 20
 MOST_BYTES = 1 << 20
 STDERR = 2
+REPORTS_PER_TIMEOUT = 30
+"""How often a stall is reported to the lighthouse within the rank's shortest timeout."""
 NO_ANSWER = "does not answer, and the job hangs"
 
 
@@ -52,10 +66,6 @@ class HangFinder:
         core: the agent's rules.
         perform: carries out their effects.
         spawn: starts background work.
-
-    Attributes:
-        coordinator_judges: whether the coordinator decides from stall reports if a job outside the wrapper hangs.
-            Otherwise such a job is restarted once all its ranks have been idle for their wait timeout.
     """
 
     def __init__(
@@ -64,8 +74,11 @@ class HangFinder:
         perform: Callable[[list[Effect]], None],
         spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
-        self._core, self._perform, self._spawn = core, perform, spawn
-        self.coordinator_judges = False
+        self._core = core
+        self._perform = perform
+        self._spawn = spawn
+        self._reported_at: WeakKeyDictionary[WorkerWatch, float] = WeakKeyDictionary()
+        """For each worker that is stalled in a wrapped function, when the lighthouse was last told."""
         self._silent: dict[str, tuple[int, float]] = {}
         """For each worker that has not reacted to a hang: its monitor thread's loop count, and when that changed."""
 
@@ -75,28 +88,31 @@ class HangFinder:
         """Checks one worker and interrupts or terminates it if it hangs. Call this a few times per second."""
         now = time.monotonic()
         sessions = self._core.sessions
-        found, page, if_stopped = self._core.node.find(job, incarnation), watch.page, STOPPED_TIMEOUT
-        if found is not None:
-            # A script that reports its steps by itself has replica groups or a RankMonitorClient.
-            is_replaced_alone = found[0].wrapped or found[0].spec.independent or (page.pings > 0 and not page.tracked)
-            if_stopped = stopped_timeout(found[0].spec, replaces_one_rank=is_replaced_alone)
+        page = watch.page
+        found = self._core.node.find(job, incarnation)
+        if found is None:
+            return
+        known, worker = found
+        # A script that reports its steps by itself has replica groups or a RankMonitorClient.
+        is_replaced_alone = known.wrapped or known.spec.independent or (page.pings > 0 and not page.tracked)
+        if_stopped = stopped_timeout(known.spec, replaces_one_rank=is_replaced_alone)
         hang = watch.look(now, sessions.failed_iteration(job), if_stopped)
-        hang = hang or (launched.look(now, if_stopped) if launched else None)
-        name = found[1].member if found else f"process {pid}"
-        if hang is not None and hang.iteration < 0 and found and found[0].spec.independent:
+        if hang is None and launched is not None:
+            hang = launched.look(now, if_stopped)
+        if page.wrapped and not page.in_plain_loop:
+            self._report_stall(now, job, worker, watch)
+        elif hang is None and known.spec.independent and not worker.hang:
+            verdict = judge_independent(stalls_of(worker.member, watch, launched))
+            hang = None if verdict is None else Hang(-1, verdict, 0.0)
+        if hang is not None and hang.iteration < 0 and known.spec.independent:
             # No other rank waits for this one, and it can't restart in process.
             hang = Hang(hang.iteration, Verdict("hard", hang.verdict.text), 0.0)
-        is_observed = (launched.page if launched else page).activity is not Activity.UNOBSERVED
-        if hang is not None and hang.verdict.kind == "idle" and is_observed and self.coordinator_judges:
-            hang = None
-        if hang is not None and hang.verdict.kind in ("hard", "stopped"):
-            log.warning("job %s: %s: %s", job, name, hang.verdict.text)
-            self._spawn(self._end(job, incarnation, pid, watch.page, hang, launched))
-        elif hang is not None:
-            if hang.verdict.kind != "idle":
-                # An idle rank may only wait for another one: not worth a warning.
-                log.warning("job %s: %s: %s", job, name, hang.verdict.text)
-            self._perform(self._core.workers.hangs(now, job, incarnation, *hang))
+        if hang is not None:
+            log.warning("job %s: %s: %s", job, worker.member, hang.verdict.text)
+            if hang.verdict.kind == "soft":
+                self._perform(self._core.workers.hangs(now, job, incarnation, *hang))
+            else:
+                self._spawn(self._end(job, incarnation, pid, page, hang, launched))
         if page.phase is Phase.WORKING and sessions.unexplained(job, incarnation, page.watched_iteration):
             turns, since = self._silent.get(incarnation, (-1, now))
             self._silent[incarnation] = turns, since = page.turns, since if page.turns == turns else now
@@ -104,6 +120,23 @@ class HangFinder:
                 self._spawn(self._explain(job, incarnation, pid, page, NO_ANSWER, locked=True))
         else:
             self._silent.pop(incarnation, None)
+
+    def _report_stall(self, now: float, job: str, worker: Worker, watch: WorkerWatch) -> None:
+        """Tells the lighthouse what a stalled rank in a wrapped function does, and when its stall has ended."""
+        page = watch.page
+        stall = watch.stall(_place(worker.member))
+        reported_at = self._reported_at.get(watch)
+        if stall is None and reported_at is None:
+            return
+        if stall is None:
+            del self._reported_at[watch]
+        elif reported_at is None or now - reported_at >= page.timeouts.shortest / REPORTS_PER_TIMEOUT:
+            self._reported_at[watch] = now
+        else:
+            return
+        step = page.step or page.pings - page.pings_at_entry or page.optimizer_steps
+        report = MemberStalled(job, worker.member, worker.incarnation, page.iteration, step, stall)
+        self._perform([ToLighthouse(report)])
 
     async def _end(
         self, job: str, incarnation: str, pid: int, page: ProgressPage, hang: Hang, launched: LaunchedRanks | None
@@ -181,9 +214,8 @@ class HangFinder:
         member = found[1].member
         members = found[0].quorum.members if found[0].quorum else []
         # Ranks that work alone have no quorum: their rank is the number of their place.
-        place = member.rpartition("/")[2]
         if rank < 0:
-            rank = members.index(member) if member in members else int(place) if place.isdecimal() else 0
+            rank = members.index(member) if member in members else _place(member)
         loop = asyncio.get_running_loop()
         done: asyncio.Future[Whereabouts] = loop.create_future()
         way = Way(pid, *(page.stacks if locked else (0, 0)), page.monitor)
@@ -211,6 +243,19 @@ class HangFinder:
             whereabouts = await asyncio.wait_for(done, PATIENCE)
             report = Timeline(job, member, incarnation, iteration, max(0, iteration), Stamps(), whereabouts)
             self._perform([ToCoordinator(report)])
+
+
+def stalls_of(member: str, watch: WorkerWatch, launched: LaunchedRanks | None) -> list[Stall]:
+    """Describes the ranks of a worker if one of them is stalled. Otherwise the list is empty."""
+    stalls = launched.stalls() if launched is not None else []
+    own = watch.stall(_place(member))
+    return stalls or ([] if own is None else [own])
+
+
+def _place(member: str) -> int:
+    """Returns the number of a member's slot, which is its initial rank."""
+    place = member.rpartition("/")[2]
+    return int(place) if place.isdecimal() else 0
 
 
 class Way(NamedTuple):

@@ -23,7 +23,6 @@ from seamark._worker.activity.progress import ListedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.host.open_checkpoints import being_written
 from seamarkd.agent.host.processes import exit_status
-from seamarkd.agent.rules.hang import Verdict, of_all_ranks
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 
 LONGEST_COMMAND = 200
@@ -54,7 +53,6 @@ class LaunchedRanks:
         self._loop = asyncio.get_running_loop()
         self._ranks: dict[ListedRank, Rank] = {}
         self._ended: set[ListedRank] = set()
-        self._idle: dict[ListedRank, tuple[float, Verdict]] = {}
         self._had_ranks = False
         self.failure: tuple[ListedRank, int] | None = None
         self.is_interrupted = False
@@ -85,17 +83,13 @@ class LaunchedRanks:
         return [stall or Stall(rank) for rank, stall in found.items()] if any(found.values()) else []
 
     def look(self, now: float, stopped_timeout: float) -> Hang | None:
-        """Returns a ``Hang`` if the launched ranks hang, otherwise None. Call this a few times per second."""
-        living = self.living()
-        for rank in living:
-            if (hang := rank.watch.look(now, -1, stopped_timeout)) is None:
-                continue
-            if hang.verdict.kind != "idle":
+        """Returns a ``Hang`` if a launched rank has exceeded a timeout of its own. Call this a few times per second."""
+        for rank in self.living():
+            hang = rank.watch.look(now, -1, stopped_timeout)
+            if hang is not None:
                 text = f"rank {rank.listed.rank}: {hang.verdict.text}"
                 return hang._replace(verdict=hang.verdict._replace(text=text))
-            self._idle[rank.listed] = now, hang.verdict
-        verdict = of_all_ranks(now, [self._idle.get(rank.listed) for rank in living])
-        return verdict and Hang(-1, verdict, 0.0)
+        return None
 
     def close(self) -> None:
         """Stops monitoring the launched ranks and closes their file descriptors."""
@@ -128,7 +122,6 @@ class LaunchedRanks:
 
     def _forget(self, listed: ListedRank) -> None:
         rank = self._ranks.pop(listed)
-        self._idle.pop(listed, None)
         self._loop.remove_reader(rank.pidfd)
         os.close(rank.pidfd)
         rank.watch.close()

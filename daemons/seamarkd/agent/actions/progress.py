@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from seamark._base.environment import AUTO_RESUME, COMMAND
 from seamark._base.passwords import without_passwords
 from seamark._protocol.messages import JobProgress, Join, Message, Reached, SnapshotReport, Stall, StepTime, Welcome
-from seamark._worker.activity.progress import ProgressPage
-from seamarkd.agent.actions.hang_stacks import HangFinder
+from seamark._worker.activity.progress import Phase, ProgressPage
+from seamarkd.agent.actions.hang_stacks import HangFinder, stalls_of
 from seamarkd.agent.actions.launched_ranks import unreached_program
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess
 from seamarkd.agent.rules.workers import note
@@ -70,12 +70,17 @@ class ProgressReader:
         return PROGRESS_INTERVAL
 
     def _stalls(self, job: str, running: RunningJob) -> dict[str, list[Stall]]:
-        """Returns what the ranks of each stalled worker do. An independent rank is judged by this agent alone."""
-        known, found = self._node.jobs.get(job), {}
-        for worker in running.workers.values() if known and not known.spec.independent else ():
+        """Returns what the ranks of each stalled worker do, unless this agent or the lighthouse judges them."""
+        known = self._node.jobs.get(job)
+        if known is None or known.spec.independent:
+            return {}
+        found = {}
+        for worker in running.workers.values():
             member = worker.handle.process.slot
-            own = worker.watch.stall(int(member.rpartition("/")[2]))
-            if stalls := worker.launched.stalls() or ([own] if own else []):
+            page = worker.watch.page
+            is_in_wrapper = page.phase is Phase.WORKING and page.wrapped and not page.in_plain_loop
+            stalls = stalls_of(member, worker.watch, worker.launched)
+            if stalls and not is_in_wrapper:
                 found[member] = stalls
         return found
 
@@ -106,7 +111,6 @@ class ProgressReader:
         """
         if not isinstance(message, Welcome):
             return
-        self._finder.coordinator_judges = True
         for name, running in self._jobs.items():
             if running.stepped_at is not None:
                 self._tell(JobProgress(name, {}, {}, stepped_ago=time.monotonic() - running.stepped_at))
@@ -135,8 +139,7 @@ class ProgressReader:
 
 def reached(job: str, page: ProgressPage) -> JobProgress:
     """Builds the progress report for a worker that has exited or left an iteration."""
-    # A wrapper of an older release does not say which of its pings belong to the iteration.
-    steps = max(0, page.pings - page.pings_at_entry) if page.call or not page.wrapped else 0
+    steps = max(0, page.pings - page.pings_at_entry)
     # A replica group has no call, and counts its committed steps itself.
     saved_step = page.saved_step or (0 if page.call else page.step)
     # A committed step says exactly where the rank is. Its counts would only say from where it has come.

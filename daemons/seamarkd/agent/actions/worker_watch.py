@@ -8,16 +8,16 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from seamark._protocol.messages import IN_DEBUGGER, STOPPED, Stall
-from seamark._worker.activity.progress import Activity, Phase, ProgressPage, Timeouts
+from seamark._worker.activity.progress import Activity, ProgressPage, Timeouts
 from seamarkd.agent.actions.death_watch import DeathWatch, How
-from seamarkd.agent.actions.effort import Computing, Effort
+from seamarkd.agent.actions.effort import Computing
 from seamarkd.agent.rules.hang import STOPPED_TIMEOUT, AttemptWatch, HangWatch, Reading, Verdict
 
 EFFORT_PARTS = 20
 SHORTEST = 0.5
 """Minimum seconds between samples of a worker's resource usage, which cost more than reading its progress page."""
 LONGEST_WINDOW = 30.0
-"""The most seconds over which the resource usage of a rank outside the wrapper is averaged."""
+"""The most seconds over which the resource usage of a rank is averaged."""
 LOCKED_AFTER = 2.0
 """Seconds without activity after which the worker's monitor thread, which runs once a second, counts as blocked."""
 UNKNOWN_LINE = "an unknown line (native code holds the GIL)"
@@ -70,10 +70,9 @@ class WorkerWatch:
         self._hang = HangWatch()
         self._attempt = AttemptWatch(attempt_timeout)
         self._death = DeathWatch(pid, pidfd, page, dying)
-        self._effort = Effort(pid, page)
         self._computing = Computing(pid, page)
         self._look_at_effort = 0.0
-        self._pings = self._advances = -1
+        self._progress = (-1, -1)
         self._turn = (-1, 0.0)
         """The turn count of the worker's monitor thread, and when it last changed."""
         self._is_locked = False
@@ -91,8 +90,7 @@ class WorkerWatch:
             stopped_timeout: how long the worker may be stopped by a signal; 0.0 for no limit.
         """
         state, page = self._death.state, self.page
-        is_observed = page.activity is not Activity.UNOBSERVED
-        worked = self._computed(now, page.timeouts) if is_observed else self._worked(now, page.timeouts)
+        worked = page.activity is not Activity.UNOBSERVED and self._computed(now, page.timeouts)
         reading = Reading.of(page, stopped=state == b"T", traced=state == b"t", worked=worked, given_up=given_up)
         activity = self._activity(now, reading.activity, state)
         reading = reading._replace(activity=activity, stopped_timeout=stopped_timeout)
@@ -100,7 +98,7 @@ class WorkerWatch:
         return Hang(reading.iteration, verdict, reading.timeouts.grace or GRACE) if verdict is not None else None
 
     def stall(self, rank: int) -> Stall | None:
-        """Describes what the worker did at the last `look`, if it made no progress and runs outside the wrapper."""
+        """Describes what the worker did at the last `look`, if it made no progress."""
         stall = self._hang.stall(rank, self.page.line, computes=self._computing.computes)
         if stall is None or not self._is_locked or stall.activity == IN_DEBUGGER:
             return stall
@@ -120,24 +118,19 @@ class WorkerWatch:
         waits_for_gpu = self.page.uses_gpu and state == b"R" and not self._computing.computes
         return Activity.COLLECTIVE if waits_for_gpu else Activity.ELSEWHERE
 
-    def _worked(self, now: float, limits: Timeouts) -> bool:
-        pings, self._pings = self._pings, self.page.pings
-        if not limits.idle or self.page.phase is not Phase.WORKING or now < self._look_at_effort:
-            return False
-        self._look_at_effort = now + max(SHORTEST, limits.idle / EFFORT_PARTS)
-        # A worker that takes steps works: no need to look further.
-        return pings == self._pings and self._effort.has_worked(now)
-
     def _computed(self, now: float, limits: Timeouts) -> bool:
-        before, (self._pings, self._advances) = (self._pings, self._advances), (self.page.pings, self.page.advances)
+        progress = (self.page.pings, self.page.advances)
         interval = max(SHORTEST, limits.shortest / EFFORT_PARTS)
-        if before != (self._pings, self._advances):
+        if progress != self._progress:
+            self._progress = progress
             self._computing.reset()
             self._look_at_effort = now + interval
         if now < self._look_at_effort:
             return False
         self._look_at_effort = now + interval
-        window = min(LONGEST_WINDOW, limits.idle / EFFORT_PARTS or LONGEST_WINDOW)
+        # The slight work that counts in a wrapped function takes longer to show.
+        window = limits.idle / EFFORT_PARTS if self.page.in_plain_loop else limits.idle
+        window = min(LONGEST_WINDOW, window or LONGEST_WINDOW)
         return self._computing.has_worked(now, max(interval, window))
 
     def close(self) -> None:

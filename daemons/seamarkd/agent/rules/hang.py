@@ -1,12 +1,9 @@
 """Hang detection rules. They do no I/O: their inputs are the worker's progress page and the current time.
 
-By default a job hangs when none of its ranks makes progress: takes steps or shows CPU, disk or memory activity. One
-rank without progress proves nothing, because it may wait for a rank on another node. So each agent reports its idle
-ranks, and the lighthouse acts once all ranks are idle (``seamarkd.lighthouse.hang``). Timeouts that the user sets apply
-to each rank individually.
-
-Outside the restart wrapper a restart is expensive. There the agent only describes what a stalled rank does
-(`HangWatch.stall`), and the coordinator decides (``seamarkd.coordinator.model.failures.waits``).
+One rank without progress proves nothing, because it may wait for a rank on another node. So by default the agent only
+describes what a stalled rank does (`HangWatch.stall`), and ``seamarkd.common.waits`` decides from the reports of all
+ranks. The verdicts of this module concern one rank: it has exceeded a timeout of its own, such as that of a section, it
+is stopped, or it stays in an iteration that the other ranks have left.
 """
 
 from __future__ import annotations
@@ -16,16 +13,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from seamark._base import job_settings
 from seamark._protocol.messages import COMPUTES, ELSEWHERE, IN_COLLECTIVE, IN_DEBUGGER, STOPPED, JobSpec, Stall
 from seamark._runtime_config import RuntimeConfig
 from seamark._worker.activity.progress import Activity, InHand, OpenSection, Phase, ProgressPage, Timeouts
-from seamarkd.common.detectors import NO_RANK_WORKS
-
-HOLDS = 0.2
-"""Fraction of the idle timeout for which an ``idle`` verdict is valid, so that it expires soon if the rank resumes."""
-SHORTEST = 1.25
-"""Minimum seconds for which an ``idle`` verdict is valid. Agents check twice per second."""
+from seamarkd.common import waits
 
 STOPPED_TIMEOUT = 0.5
 """Seconds that a worker may be stopped by a signal (state T), if the others can go on without a restart of all.
@@ -33,15 +27,13 @@ STOPPED_TIMEOUT = 0.5
 A worker that a debugger holds is left alone.
 """
 REPORTED_AFTER = 0.1
-"""The fraction of a rank's shortest timeout after which its stall is reported to the coordinator."""
+"""The fraction of a rank's shortest timeout after which its stall is reported."""
 UNEVEN = 0.02
 """Tolerance in seconds for polling jitter: if one check is late, the next follows sooner."""
 PAUSE = 1.0
 """Maximum normal gap between checks, in seconds. A longer gap means that the agent or host stalled, not the worker."""
 REPEAT_INTERVAL = 2.0
 """Seconds after which a verdict without effect is given again."""
-REPEATED = 0.4
-"""Fraction of a verdict's validity period after which the verdict is repeated."""
 
 WINDOW = 20
 """Number of observed durations per window when timeouts are calculated."""
@@ -54,64 +46,38 @@ LEAST_CALCULATED = 5.0
 class Verdict(NamedTuple):
     """What to do with a worker, and why."""
 
-    kind: Literal["idle", "soft", "hard", "stopped"]
-    """``idle``: interrupt all ranks if all others are idle, too. ``soft``: interrupt all ranks. ``hard``: end the
-    worker. ``stopped``: kill it."""
+    kind: Literal["soft", "hard", "stopped"]
+    """``soft``: interrupt all ranks. ``hard``: end the worker. ``stopped``: kill it."""
     text: str
-    holds: float = 0.0
-    """Seconds for which ``idle`` holds, unless it is repeated."""
 
 
-class Clocks(NamedTuple):
-    """For how many seconds a rank has made no progress."""
+def judge_late(limits: Timeouts, *, idle: float, given_up: float) -> Verdict | None:
+    """Decides whether to terminate a rank that is still in an iteration that all other ranks have left.
 
-    idle: float
-    """Seconds since the rank's last step or other activity."""
-    stepless: float = 0.0
-    """Seconds since the rank's last step; 0.0 before the first step of an iteration."""
-    given_up: float = 0.0
-    """Seconds since the other ranks aborted the iteration that this rank is still in; otherwise 0.0."""
-
-
-def judge(limits: Timeouts, clocks: Clocks, *, is_patient: bool = False) -> Verdict | None:
-    """Applies the default hang rule to one rank. Returns None if the rank makes progress or the rule is disabled."""
-    if not limits.idle:
+    Args:
+        limits: the rank's timeouts.
+        idle: seconds since the rank's last progress or work.
+        given_up: seconds since the other ranks aborted the iteration.
+    """
+    if not limits.unresponsive or given_up < limits.hard:
         return None
-    if clocks.given_up:
-        return _judge_late(limits, clocks)
-    holds = max(SHORTEST, HOLDS * limits.idle)
-    allowed = limits.longer_idle if is_patient else limits.idle
-    if clocks.idle >= allowed:
-        what = f"it took no step and did no visible work for {clocks.idle:.1f} s ({allowed:g} s are allowed)"
-        return Verdict("idle", f"{NO_RANK_WORKS}: {what}", holds)
-    if 0 < limits.stepless <= clocks.stepless:
-        what = f"it is busy, but took no step for {clocks.stepless:.1f} s ({limits.stepless:g} s are allowed)"
-        return Verdict("idle", f"{NO_RANK_WORKS}: {what}", holds)
-    return None
-
-
-def _judge_late(limits: Timeouts, clocks: Clocks) -> Verdict | None:
-    """Decides whether to terminate a rank that is still in an iteration that all other ranks have left."""
-    if not 0 < limits.hard <= clocks.given_up:
-        return None
-    most = limits.idle + limits.hard
-    if clocks.idle >= most:
-        what = f"did no visible work for {clocks.idle:.1f} s ({most:g} s are allowed)"
+    if idle >= limits.unresponsive:
+        what = f"did no visible work for {idle:.1f} s ({limits.unresponsive:g} s are allowed)"
         return Verdict("hard", f"it can't be interrupted, and {what}")
-    if 0 < limits.stepless <= clocks.given_up:
-        what = f"did not leave its iteration for {clocks.given_up:.1f} s ({limits.stepless:g} s are allowed)"
+    if 0 < limits.stepless <= given_up:
+        what = f"did not leave its iteration for {given_up:.1f} s ({limits.stepless:g} s are allowed)"
         return Verdict("hard", f"it is busy, but {what}")
     return None
 
 
-def of_all_ranks(now: float, idle: Sequence[tuple[float, Verdict] | None]) -> Verdict | None:
-    """Returns an ``idle`` verdict for a launcher worker if all its ranks have an unexpired one, otherwise None.
-
-    ``idle`` holds each rank's latest ``idle`` verdict and its time.
-    """
-    known = [found for found in idle if found]
-    holds = min((at + verdict.holds - now for at, verdict in known), default=0.0)
-    return known[0][1]._replace(holds=holds) if len(known) == len(idle) and holds > 0 else None
+def judge_independent(ranks: Sequence[Stall]) -> Verdict | None:
+    """Decides whether to terminate an independent worker, which has these ``ranks`` and can't restart in process."""
+    # No other worker waits for this one, and its timeouts are never extended. So a wait for the GPU is no hurry.
+    patient = [replace(rank, deadlock_timeout=rank.wait_timeout) for rank in ranks]
+    found = waits.judge(patient, silent_hosts={}, host_timeout=0.0, granted={})
+    if found is None or found.deadline.left > 0:
+        return None
+    return Verdict("hard", found.reason)
 
 
 class Observed:
@@ -158,10 +124,8 @@ class Reading(NamedTuple):
     """The last iteration that the job has aborted."""
     is_writing: bool = False
     """Whether the worker is writing a Seamark checkpoint."""
-    is_patient: bool = False
-    """Whether the worker's step has reached a potentially slow line, so that the longer idle timeout applies."""
     activity: Activity = Activity.UNOBSERVED
-    """What the main thread does, if the worker is in a training loop outside the wrapper."""
+    """What the main thread does, if the worker is in a tracked loop or a wrapped function."""
     advances: int = 0
     last_section: int = 0
     stopped_timeout: float = STOPPED_TIMEOUT
@@ -170,7 +134,7 @@ class Reading(NamedTuple):
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:
         """Samples a progress page. Timeouts are read first, since a worker calls ``ping`` before it changes them."""
-        timeouts, is_patient = page.timeouts, page.is_patient
+        timeouts = page.timeouts
         return cls(
             phase=page.phase,
             iteration=page.watched_iteration,
@@ -184,7 +148,6 @@ class Reading(NamedTuple):
             worked=worked,
             given_up=given_up,
             is_writing=page.is_writing,
-            is_patient=is_patient,
             activity=page.activity,
             advances=page.advances,
             last_section=page.last_section,
@@ -230,7 +193,7 @@ class HangWatch:
         if (
             given is not None
             and (given.kind, iteration) == (verdict.kind, reading.iteration)
-            and now - at < (REPEATED * verdict.holds or REPEAT_INTERVAL)
+            and now - at < REPEAT_INTERVAL
         ):
             return None
         self._given = (verdict, reading.iteration, now)
@@ -248,16 +211,21 @@ class HangWatch:
             return None
         if reading.activity is Activity.UNOBSERVED:
             return None if self._stopped is None else Stall(rank, STOPPED, now - self._stopped)
-        limits, in_activity = reading.timeouts, now - self._activity_since
-        seconds, idle, activity = now - self._ping, now - self._work, COMPUTES if computes else ELSEWHERE
+        limits = reading.timeouts
+        in_activity = now - self._activity_since
+        seconds = now - self._ping
+        idle = now - self._work
+        activity = COMPUTES if computes else ELSEWHERE
         if reading.activity is Activity.DEBUGGER:
-            seconds, activity = in_activity, IN_DEBUGGER
+            seconds = in_activity
+            activity = IN_DEBUGGER
         elif reading.stopped:
             activity = STOPPED
         elif reading.is_writing:
             return None
         elif reading.activity is Activity.COLLECTIVE:
-            idle, activity = in_activity, IN_COLLECTIVE
+            idle = in_activity
+            activity = IN_COLLECTIVE
         if seconds < REPORTED_AFTER * limits.shortest:
             return None
         is_first_step = reading.pings == reading.pings_before
@@ -353,13 +321,10 @@ class HangWatch:
             for seconds, limit, what in clocks
             if 0 < limit <= seconds
         ]
-        if not late and reading.is_writing:
-            # A rank that was idle before the write must not be reported again: the others may wait for it now.
-            return None
         if not late:
-            given_up = now - self._given_up if self._given_up is not None else 0.0
-            waited = Clocks(now - self._work, 0.0 if first else now - self._ping, given_up)
-            return judge(limits, waited, is_patient=reading.is_patient)
+            if self._given_up is None or reading.is_writing:
+                return None
+            return judge_late(limits, idle=now - self._work, given_up=now - self._given_up)
         over, sentence = max(late, key=lambda pair: pair[0])  # the first of equal ones: only a wrapper gives signs
         return Verdict("hard" if limits.hard > 0 and over >= more else "soft", sentence)
 
@@ -384,7 +349,7 @@ def attempt_timeout(spec: JobSpec) -> float:
     """For how many seconds a worker of this job may work on one shard; 0.0 is no timeout.
 
     Only independent ranks have this timeout. In synchronous training, the other ranks wait for a rank that hangs, and
-    the rules above find it.
+    the hang rule finds it.
     """
     if not spec.independent:
         return 0.0

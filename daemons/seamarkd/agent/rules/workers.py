@@ -239,10 +239,9 @@ class Workers:
         if found is None or found[1].lost or found[1].end_ordered:
             return []
         _, worker = found
-        if verdict.kind in ("idle", "soft"):
-            code = cause_codes.JOB_HANG if verdict.kind == "idle" else cause_codes.OTHER
-            cause = Cause(kind="hang", text=verdict.text, code=code)
-            report = MemberFaulted(job_name, worker.member, incarnation, iteration, cause, now, verdict.holds)
+        if verdict.kind == "soft":
+            cause = Cause(kind="hang", text=verdict.text, code=cause_codes.OTHER)
+            report = MemberFaulted(job_name, worker.member, incarnation, iteration, cause, now)
             return [ToLighthouse(report)]
         worker.hang = verdict.text
         return [EndWorker(job_name, incarnation, 0.0 if verdict.kind == "stopped" else grace)]

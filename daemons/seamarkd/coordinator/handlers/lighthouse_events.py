@@ -122,6 +122,7 @@ class LighthouseEvents:
             case EventBeat():
                 effects += [self._ask(job) for job in self._cursor.behind(message.latest) if job in self._cluster.jobs]
                 effects += self._waiting(now, message)
+                effects += self._waits.show_wrapped(message)
             case Snapshot():
                 effects += self._snapshot(now, message)
             case _:

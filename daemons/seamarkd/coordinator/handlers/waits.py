@@ -1,19 +1,19 @@
-"""Applies ``model/failures/waits.py`` to running jobs: shows what they wait for, and restarts those that hang."""
+"""Applies ``common/waits.py`` to running jobs: shows what they wait for, and restarts those that hang."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from seamark._protocol import cause_codes
-from seamark._protocol.messages import SILENT_HOST, Cause, Failure, JobProgress, Stall
-from seamarkd.common.detectors import COORDINATOR, NO_RANK_WORKS
+from seamark._protocol.messages import SILENT_HOST, Cause, EventBeat, Failure, JobProgress, Stall
+from seamarkd.common.detectors import COORDINATOR
+from seamarkd.common.waits import Judgement
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.silent_hosts import SilentHosts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.failures.interruptions import as_event
-from seamarkd.coordinator.model.failures.waits import Judgement
 from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.coordinator.model.jobs.progress import highest_step
 from seamarkd.coordinator.model.nodes.silent_hosts import host_timeout, waits_for_hosts
@@ -23,7 +23,7 @@ LONGEST_RETRANSMISSION = 120.0
 
 
 class Waits:
-    """Handles the stalled ranks and silent hosts of jobs that run outside the restart wrapper."""
+    """Judges stalled ranks and silent hosts outside the restart wrapper, and shows the waits inside of it."""
 
     def __init__(
         self, cluster: Cluster, failures: Failures, silent_hosts: SilentHosts, reachability: Reachability
@@ -40,6 +40,16 @@ class Waits:
             stalls = {member: [_at_most(limit, rank) for rank in ranks] for member, ranks in report.stalls.items()}
             job.waits.report(now, list(report.step), stalls)
         return []
+
+    def show_wrapped(self, beat: EventBeat) -> list[Effect]:
+        """Shows what the ranks of wrapped functions wait for. The lighthouse itself restarts those that hang."""
+        effects: list[Effect] = []
+        for name, job in self._cluster.jobs.items():
+            wait = beat.stalled.get(name)
+            if wait != job.waits.in_wrapper:
+                job.waits.in_wrapper = wait
+                effects += self._cluster.notify_followers(job)
+        return effects
 
     def node_is_silent(self, now: float, job: Job, node: str) -> list[Effect] | None:
         """Handles the lighthouse's report of a silent node. Returns None if the job does not wait for the node."""
@@ -88,18 +98,16 @@ class Waits:
 
     def _restart(self, now: float, job: Job, found: Judgement, member: str) -> list[Effect]:
         """Restarts a job that hangs. The incident names ``member`` until the ranks' stacks show the culprit."""
-        wait, deadline = found.wait, found.deadline
-        why = f"{NO_RANK_WORKS} for {deadline.elapsed:.0f} s: {wait.text}"
         slot = next(slot for slot in job.slots if slot.member == member)
         who = member, job.processes[member].incarnation, slot.rank, slot.node
-        cause = Cause(kind="hang", text=why, code=cause_codes.JOB_HANG)
+        cause = Cause(kind="hang", text=found.reason, code=cause_codes.JOB_HANG)
         failure = Failure("faulted", *who, -1, cause, now, now, now, COORDINATOR)
         self._cluster.add_failure(now, job, as_event(job, failure), alone=False)
-        job.waits.hung(highest_step(job), deadline)
+        job.waits.hung(highest_step(job), found.deadline)
         job.waits.forget_reports()
         # Two hosts that both reach this daemon may have lost the link between them.
         probes = self._reachability.failed(now, job, failure)
-        return [*probes, *self._failures.loop_hangs(now, job, why)]
+        return [*probes, *self._failures.loop_hangs(now, job, found.reason)]
 
 
 def _at_most(limit: float, stall: Stall) -> Stall:

@@ -172,7 +172,7 @@ def test_timeouts_that_contradict_each_other_are_refused_at_the_call(arguments, 
 
 
 def test_timeouts_are_seconds_or_timedeltas_or_none():
-    assert seamark.Wrapper().timeouts == Timeouts(hard=30.0, grace=5.0, idle=60.0, stepless=3600.0)
+    assert seamark.Wrapper().timeouts == Timeouts(hard=30.0, grace=5.0, unresponsive=90.0)
     assert seamark.Wrapper(soft_timeout=None, hard_timeout=None).timeouts == Timeouts(grace=5.0)
     assert seamark.Wrapper(soft_timeout=60.0).timeouts == Timeouts(60.0, 90.0, 5.0), "one that is given is exact"
     found = seamark.Wrapper(soft_timeout=timedelta(seconds=3), initial_timeout=7).timeouts

@@ -42,6 +42,7 @@ EXPECTED = {
     "NodeLeft": "coordinator: node guest",
     "NodeLost": "lighthouse: daemon",
     "Roster": "lighthouse: daemon client; coordinator: node guest",
+    "MemberStalled": "lighthouse: node client guest",
     "MemberStarted": "lighthouse: node client guest",
     "MemberLost": "lighthouse: daemon node client guest",
     "MemberFaulted": "lighthouse: node client guest; agent: worker",

@@ -146,7 +146,7 @@ import signal, sys, torch, seamark
 from seamark._base.environment import WorkerEnvironment
 from seamark.inprocess.restarter import Restarter
 wrapper, worker = seamark.Wrapper(), WorkerEnvironment(sys.argv[1], "job", "job/0", "i", 1, "node", 0, 1)
-with Restarter(worker, wrapper.components, wrapper.timeouts, wrapper.interrupt_signal) as restarter:
+with Restarter(worker, wrapper.components, wrapper.timeouts, None, wrapper.interrupt_signal) as restarter:
     seamark.on_preemption(lambda: print("saved"))
     signal.raise_signal(signal.SIGTERM)
     print("step")

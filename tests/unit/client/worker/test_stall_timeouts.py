@@ -1,4 +1,4 @@
-"""The timeouts of a loop outside the wrapper, and what a stack says about a stalled rank."""
+"""The timeouts of the hang rule, from the settings, the wrapper's arguments and the run's history."""
 
 from __future__ import annotations
 
@@ -38,13 +38,26 @@ def test_the_defaults_grow_with_the_history_of_the_run(history, expected):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"idle": "8"}, (8, 8, 3600)),
-        ({"idle": "8", "wait": "90"}, (8, 90, 3600)),
+        ({"deadlock": "8", "wait": "90"}, (8, 90, 3600)),
         ({"deadlock": "5", "wait": "90", "step": "30"}, (5, 90, 30)),
-        ({"idle": "None", "step": "30"}, (0, 0, 0)),
         ({"wait": "none"}, (200, 0, 0)),
         ({"step": "none"}, (200, 7200, 0)),
     ],
 )
 def test_a_timeout_of_the_user_applies_exactly(settings, expected):
     assert chosen(steps=(20,), pause=400, group=7200, **settings) == expected
+
+
+@pytest.mark.parametrize(
+    ("idle", "step", "environ", "expected"),
+    [
+        (..., ..., {}, (None, None, None)),
+        (..., ..., {"SEAMARK_WAIT_TIMEOUT": "90"}, (None, 90, None)),
+        (8, ..., {}, (8, 8, None)),
+        (8, None, {"SEAMARK_STEP_TIMEOUT": "90"}, (8, 8, 0)),
+        (8, 30, {"SEAMARK_DEADLOCK_TIMEOUT": "5", "SEAMARK_WAIT_TIMEOUT": "90"}, (8, 90, 30)),
+        (None, 30, {"SEAMARK_WAIT_TIMEOUT": "90"}, (0, 0, 0)),
+    ],
+)
+def test_of_a_wrappers_argument_and_a_variable_the_longer_applies(idle, step, environ, expected):
+    assert StallSettings.of_wrapper(idle, step).merged(StallSettings.read(environ)) == expected

@@ -15,10 +15,10 @@ from seamark._protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
+from seamarkd.common.waits import JobWaits
 from seamarkd.coordinator.model.failures.incidents import IncidentLog
 from seamarkd.coordinator.model.failures.policy import JobHealth
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget, Run
-from seamarkd.coordinator.model.failures.waits import JobWaits
 from seamarkd.coordinator.model.jobs.code import Sources
 from seamarkd.coordinator.model.jobs.parts import (
     Data,

@@ -1,4 +1,4 @@
-"""The rule that decides whether a job outside the restart wrapper hangs: act on evidence, and wait on suspicion.
+"""The rule that decides whether a job hangs: act on evidence, and wait on suspicion.
 
 A restart that comes ten minutes late costs little, because hangs are rare. A restart of a healthy job may repeat until
 the job fails. So `judge` uses a short timeout only if no rank can end the wait. This module does no I/O.
@@ -15,7 +15,8 @@ a rank waits elsewhere, or is stopped                   after the wait timeout
 ======================================================  ==========================================
 
 The ranks choose their timeouts from what they have observed (``seamark._worker.hangs.stall_timeouts``). `JobWaits`
-extends a timeout if the same step stalls again after a restart.
+extends a timeout if the same step stalls again after a restart. The lighthouse applies the rule to wrapped functions,
+an agent to each independent rank, and the coordinator to all other jobs.
 """
 
 from __future__ import annotations
@@ -40,13 +41,14 @@ from seamark._protocol.messages import (
     Stall,
     Wait,
 )
+from seamarkd.common.detectors import NO_RANK_WORKS
 
 NAMED_AFTER = 60.0
 """Seconds after which a wait is shown to the user, if the ranks have no deadlock timeout."""
 LONGER = 6
 """The factor by which a timeout grows each time that it has restarted the job at the same step."""
 REPORT_HOLDS = 5.0
-"""Seconds for which a stall report is valid. Agents repeat it every second."""
+"""Seconds for which a stall report is valid. Agents repeat it at least every two seconds."""
 PLACES_NAMED = 3
 EXTENDED = "The limit is extended, because a restart did not end an earlier stall"
 
@@ -78,6 +80,11 @@ class Judgement(NamedTuple):
     wait: Wait
     deadline: Deadline
     is_shown: bool
+
+    @property
+    def reason(self) -> str:
+        """Says why the job is restarted, once the deadline has expired."""
+        return f"{NO_RANK_WORKS} for {self.deadline.elapsed:.0f} s: {self.wait.text}"
 
 
 def judge(
@@ -158,11 +165,13 @@ class JobWaits:
     Attributes:
         silent_since: for each silent node of the job, when it was last heard.
         shown: the wait that users see; None if there is none.
+        in_wrapper: the wait of a wrapped function, as the lighthouse has last told it to the coordinator.
     """
 
     def __init__(self) -> None:
         self.silent_since: dict[str, float] = {}
         self.shown: Wait | None = None
+        self.in_wrapper: Wait | None = None
         self._reports: dict[str, tuple[float, list[Stall]]] = {}
         self._granted: dict[str, float] = {}
         """By setting, the longer timeouts that a step has needed. They apply to the rest of the job."""
