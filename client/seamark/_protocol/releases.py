@@ -6,13 +6,13 @@ PROPERTY = "X-Seamark"
 """The connection property with the release."""
 
 
-class Mismatch(str):
+class ReleaseMismatch(str):
     """The sentence with which a peer of another release is refused."""
 
 
-def mismatch(daemon: str, client: str) -> Mismatch:
+def mismatch(daemon: str, client: str) -> ReleaseMismatch:
     """Returns the refusal for a daemon and its client with these releases. An unknown release is empty."""
-    return Mismatch(
+    return ReleaseMismatch(
         f"the daemon runs {_named(daemon)} and can't serve {_named(client)}: install one release on all hosts, then "
         "run seamark down --keep-jobs and seamark up on each"
     )

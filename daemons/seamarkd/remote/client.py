@@ -21,7 +21,7 @@ from seamark._protocol.codec import OtherReleaseError, ProtocolError, Unsendable
 from seamark._protocol.interfaces import each_address
 from seamark._protocol.keys import Key
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
-from seamark._protocol.releases import Mismatch
+from seamark._protocol.releases import ReleaseMismatch
 from seamark._protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
@@ -206,7 +206,7 @@ def ask_one[Status: (CoordinatorStatus, LighthouseStatus)](
             advice = f": {how_to_start(address)}" if on_loopback(connectable(address)) else ""
             return f"no answer at {address} within {timeout:g} s{daemon.silence_hint or advice}"
         except OtherReleaseError as error:
-            return Mismatch(error)
+            return ReleaseMismatch(error)
         except (RefusedError, ProtocolError) as error:
             return f"{address}: {error}"
 

@@ -29,7 +29,7 @@ from seamark._protocol.codec import (
 )
 from seamark._protocol.interfaces import each_address
 from seamark._protocol.messages import Message, Refused
-from seamark._protocol.releases import VERSION, Mismatch, mismatch
+from seamark._protocol.releases import VERSION, ReleaseMismatch, mismatch
 from seamark._protocol.sockets import address_of, receive_signed, receive_with_frame, release_of
 from seamarkd.runtime.leading_head import LeadingHead
 from seamarkd.runtime.logs import Sparing
@@ -99,7 +99,7 @@ class Channel:
         """Messages that were invalid or could not be sent, by reason."""
         self.refused = Tally()
         """Messages that their sender may not send, by reason."""
-        self.mismatch: Mismatch | None = None
+        self.mismatch: ReleaseMismatch | None = None
         """Why the last message was refused, if it came from another release."""
         self._handler = handler
         self._authority = authority
@@ -281,7 +281,7 @@ class Channel:
         why = str(error)
         if isinstance(error, OtherReleaseError):
             why = mismatch(VERSION, error.release) if self._answers else why
-            self.mismatch = Mismatch(why)
+            self.mismatch = ReleaseMismatch(why)
         answer = refusal_of(frames, error) if self._answers else None
         if answer is not None:
             self.forward([peer, *answer])

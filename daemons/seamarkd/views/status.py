@@ -31,7 +31,7 @@ from seamark._protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
-from seamark._protocol.releases import Mismatch
+from seamark._protocol.releases import ReleaseMismatch
 from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import ENDED, first_line, workers_called
 from seamarkd.config.shared_suite import guest_id
@@ -301,7 +301,7 @@ def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mappi
 
 
 def _daemon(report: Report, role: str, answer: CoordinatorStatus | LighthouseStatus | str) -> DaemonRow:
-    if isinstance(answer, Mismatch):
+    if isinstance(answer, ReleaseMismatch):
         report.add("problem", f"the {role}: {answer}")
         return DaemonRow(role, "other release", answer, bad=True)
     if isinstance(answer, str):

@@ -17,7 +17,7 @@ import zmq
 from seamark import RestartAbort
 from seamark._base.environment import WorkerEnvironment
 from seamark._protocol.codec import decode, encode
-from seamark._protocol.messages import RANKS, AbortJob, Cause, Failure, FailureEvent
+from seamark._protocol.messages import RANKS, AbortJob, Acknowledged, Cause, Failure, FailureEvent
 from seamark._protocol.sockets import bind, make_socket
 from seamark._worker.connection.notices import abort_job
 from seamark._worker.connection.session import EVERY_ITERATION, Session
@@ -183,7 +183,7 @@ def test_without_a_wrapper_the_agent_gets_the_reason_of_an_abort(agent: zmq.Sock
     monkeypatch.setattr(WorkerEnvironment, "read", lambda: who)
     monkeypatch.setattr("seamark._worker.connection.notices.ANSWER_TIMEOUT_MS", 30_000)
     (aborting := threading.Thread(target=abort_job, args=(RestartAbort("diverged"),))).start()
-    message, hello = agent.recv_multipart(), agent.recv_multipart()
-    agent.send_multipart(hello)
+    message = agent.recv_multipart()
+    agent.send_multipart([message[0], *encode(Acknowledged(0))])
     aborting.join()
     assert (decode(message[1:]).reason, caplog.text) == ("diverged", "")
