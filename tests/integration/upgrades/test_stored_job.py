@@ -86,6 +86,7 @@ def test_the_queued_and_the_kept_jobs_of_0_7_0_run(tmp_path: Path) -> None:
     done = {path.name for path in home.glob("*.done*")}
     assert done == {"waits.done.0", "waits.done.1", "trains.done.0", "trains.done.1", "command.done"}
     assert (statuses["queued"]["step"], statuses["queued"]["incidents"]) == (8, 0)
+    assert statuses["kept"]["outcomes"] == {"all restarted": 1}
     assert "and is at jobs.py:43 in work\n     called from jobs.py:47 in <module>\n" in why
 
 

@@ -292,7 +292,8 @@ class World:
                 before = self.accepted.setdefault(leased.shard, leased.lease_id)
                 assert before == leased.lease_id, f"shard {leased.shard} was taken twice: {before}, {leased.lease_id}"
         if not isinstance(asked, OpenShards | LeaseShard | CheckpointShard):
-            worker.leases = worker.leases[1 + answer.heard :]
+            others = asked.others if isinstance(asked, CompleteShard) else []
+            worker.leases = worker.leases[1 + len(others) :]
         if answer.lease is not None:
             self.leased(worker, [answer.lease, *answer.further])
         elif answer.kind == "done" and not isinstance(asked, OpenShards):

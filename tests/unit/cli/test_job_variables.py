@@ -49,6 +49,7 @@ def test_the_variables_of_a_kubernetes_service_get_no_warning():
 
 def test_each_variable_that_seamark_or_its_manual_names_is_known():
     search = ["git", "grep", "-ohE", r"\bSEAMARK_[A-Z_]+", "client", "daemons", "conf", "docs", "examples", "scripts"]
+    search.append(":!*migrations/*")  # They name the variables that were deleted.
     names = subprocess.check_output(search, cwd=ROOT, text=True).split()
     assert "SEAMARK_STATE_DICT" in names
     assert unknown_variables(dict.fromkeys(names, "1"), VARIABLES) == []

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from seamark._protocol.messages import StoreAddress
+from seamark._protocol.messages import OTHER_END, StoreAddress
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.loading import host_watch_settings
 from seamarkd.config.settings import SettingsError
@@ -22,7 +22,7 @@ RECORD = JobRecord(SPEC, "RUNNING", 0, 3, 3, 1, "", [], StoreAddress("h", 1, "i"
 @pytest.mark.parametrize("state", ["PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING"])
 def test_a_standalone_job_without_its_coordinator_has_failed(state: str) -> None:
     left = replace(RECORD, state=state)  # type: ignore[arg-type]
-    assert over(left, 7.0) == replace(left, state="FAILED", result=KILLED, ended_at=7.0)
+    assert over(left, 7.0) == replace(left, state="FAILED", result=KILLED, end_code=OTHER_END, ended_at=7.0)
 
 
 @pytest.mark.parametrize("state", sorted(ENDED))

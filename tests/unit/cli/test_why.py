@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from seamark._protocol.messages import Cause, Failure, Incident, ShardDecision, Stamps
+from seamark._protocol.messages import Cause, Failure, Incident, RankPlace, ShardDecision, Stamps
 from seamarkd.cli.show.history import History, Target
 from seamarkd.cli.show.why import TargetParam
 from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents
@@ -118,5 +118,7 @@ def test_of_many_incidents_the_latest_are_shown_with_their_number() -> None:
 
 def test_a_hang_is_shown_with_the_places_of_its_ranks() -> None:
     fault = incident(1, "x")
-    hang = replace(fault.failures[0], cause=Cause("hang", text="no progress\nrank 1 is at train.py:7 in step"))
-    assert "\n   rank 1 is at train.py:7 in step\n" in shown([replace(fault, failures=[hang], consequences=[])])
+    place = RankPlace("rank 1 is at train.py:7 in step", ("train.py:9 in main",))
+    hang = replace(fault.failures[0], cause=Cause("hang", text="no progress"), places=(place,))
+    lines = "\n   rank 1 is at train.py:7 in step\n     called from train.py:9 in main\n"
+    assert lines in shown([replace(fault, failures=[hang], consequences=[])])
