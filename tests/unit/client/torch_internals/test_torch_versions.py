@@ -17,9 +17,10 @@ def test_the_manual_names_the_versions_that_are_tested_and_the_oldest_is_that_of
     pairs = runpy.run_path(str(ROOT / "scripts/torch-versions.py"))["PAIRS"]
     table = re.findall(r"(?m)^\| (3\.\d+) \| ([\d.]+) \| (.*) \|$", (ROOT / "docs/start/install.md").read_text())
     assert [(python, torch, tuple(re.findall(r"scripts/([\w.-]+)", tests))) for python, torch, tests in table] == [
-        *pairs
+        (pair.python, pair.torch, pair.scripts) for pair in pairs
     ]
-    assert f"torch>={pairs[-1].torch}" in (ROOT / "setup.cfg").read_text().split()
+    oldest = {f">={pairs[-1].python}", f"torch>={pairs[-1].torch}", f"numpy>={pairs[-1].numpy}"}
+    assert oldest <= set((ROOT / "setup.cfg").read_text().split())
     assert pairs[-1].torch == ".".join(map(str, PACKAGES["torch"]))
 
 
