@@ -55,7 +55,7 @@ def test_accelerate_with_fp16_trains_the_bits_of_the_unported_script(home: Path)
         assert trained(home / name, example, changes=FP16 | NO_CHANCE)["Accelerate"] == {digest}, name
 
 
-def test_fp16_in_the_accelerate_loop_of_release_0_2_0_is_refused(home: Path) -> None:
+def test_fp16_in_an_accelerate_loop_without_live_state_is_refused(home: Path) -> None:
     terminal = old_accelerate_loop(home)
     assert "accelerator.backward() scales the gradients" in terminal
     assert "live_state(" in terminal

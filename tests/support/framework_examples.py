@@ -70,7 +70,7 @@ def unported_accelerate(*arguments: str) -> tuple[str, list[int]]:
 
 
 def old_accelerate_loop(home: Path) -> str:
-    """What the terminal says about the loop from the manual of release 0.2.0, with fp16."""
+    """What the terminal says about a loop with fp16 that uses ``call.live`` instead of ``live_state``."""
     script = home / "script.py"
     script.write_text(OLD_ACCELERATE_LOOP)
     with standalone(home, *TWO_RANKS, script=script, arguments=(str(home / "ckpt"),)) as run:

@@ -29,7 +29,7 @@ def new_job(location, *steps, kept=3):
     (directory := open_directory(location, kept)).lock(secrets.token_hex(4), is_checked=False, is_new=True)
     storage = DiskStorage(directory, Call(), [()], None)
     # It divides only a large state.
-    storage.may_divide = True
+    storage.destination = storage.destination._replace(wants_plain=False)
     for step in steps:
         assert storage.write(step, state_at(step)) == ""
     return storage

@@ -22,7 +22,7 @@ class When(StrEnum):
     SNAPSHOTS = "`--auto-resume` and `track`"
     LOADER = "`--auto-resume` and `track`, in loader workers"
     TRACK = "`track`"
-    CALLBACK = "Lightning's `SeamarkCallback`"
+    CALLBACK = "`fit` and `train`"
     WRAPPER = "`Wrapper`"
     VERIFY = "`seamark verify`"
 
@@ -182,9 +182,14 @@ TEMPORARY = (
     Patch(f"{_LIGHTNING}.loggers.csv_logs.ExperimentWriter.save {_LIGHTNING}.callbacks.ModelCheckpoint.file_exists "
           f"{_LIGHTNING}.cli.SaveConfigCallback.overwrite", "_auto/trainers/lightning/files.py", When.AUTO,
           "Write the same files as an undisturbed run."),
-    Patch(f"{_LIGHTNING}.loops.{{_FitLoop.run,_TrainingEpochLoop.on_advance_end}} "
-          f"{_LIGHTNING}.strategies.Strategy.save_checkpoint", "integrations/lightning.py", When.CALLBACK,
-          "Report progress, and keep a long save from counting as a hang."),
+    Patch(f"{_LIGHTNING}.loops.{{_FitLoop.run,_TrainingEpochLoop.advance,_TrainingEpochLoop.on_advance_end}} "
+          f"{_LIGHTNING}.strategies.Strategy.save_checkpoint", "_auto/trainers/lightning/checkpoints.py", When.CALLBACK,
+          "Write Lightning's own checkpoints, and continue from them."),
+    Patch(f"{_LIGHTNING}.strategies.Strategy.load_checkpoint", "_auto/trainers/lightning/loop.py", When.CALLBACK,
+          "Read what Seamark has added to its own checkpoint."),
+    Patch("transformers.TrainingArguments.output_dir transformers.trainer_callback.CallbackHandler.on_save",
+          "_auto/trainers/own_checkpoints/of_transformers.py", When.CALLBACK,
+          "Give each run its own directory, and report the checkpoints of a trainer without snapshots."),
     Patch("torchtitan.trainer.Trainer.{train_step,should_continue_training}", "_auto/trainers/torchtitan/loop.py",
           When.AUTO, "Take and restore snapshots. The checkpointer's `save` and `load`, the engine's `load_checkpoint` "
           "and `optim_step`, and the validator's `validate` are wrapped too."),

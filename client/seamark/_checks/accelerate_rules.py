@@ -1,16 +1,13 @@
-"""Rejects Accelerate loops whose result would differ under Seamark, and warns about loops whose result may differ."""
+"""Rejects Accelerate loops whose result would differ under Seamark."""
 
 from __future__ import annotations
 
 import torch
-import torch.distributed as dist
-from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state.training_state import TrainingState
 from seamark._torch.modules import scaler_stages
 from seamark._worker.calls import frameworks
-from seamark._worker.connection.notices import tell_user
 
 PORT = (
     "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the "
@@ -28,13 +25,10 @@ class AccelerateRules:
     """Checks each commit while an ``Accelerator`` exists.
 
     Attributes:
-        is_ported: whether the state comes from ``live_state``. A script that uses ``call.live`` directly may follow the
-            manual of release 0.2.0, which said not to prepare an LR scheduler.
         settings: Accelerate's settings at the last commit.
     """
 
     def __init__(self, state: TrainingState) -> None:
-        self.is_ported = False
         self._state = state
         self.settings: frameworks.Settings = {}
         self._optimizer_steps = 0
@@ -57,14 +51,6 @@ class AccelerateRules:
                 "live.commit()"
             )
         objects = self._state.objects.values()
-        ranks = accelerator["num_processes"]
-        has_schedule = any(isinstance(thing, LRScheduler) for thing in objects)
-        if has_schedule and not self.is_ported and ranks > 1 and dist.get_rank() == 0:
-            # No error, because the script may have divided the lengths of its schedule already.
-            tell_user(
-                f"Accelerate steps a prepared LR scheduler {ranks} times in each step, once for each rank, so the "
-                f"learning rates of this loop may differ from those without Seamark: {PORT}"
-            )
         self._optimizer_steps = self._state.optimizer_steps
         scalers = (thing for thing in objects if isinstance(thing, torch.amp.GradScaler))
         self._stages = [(scaler, scaler_stages(scaler)) for scaler in scalers]

@@ -178,8 +178,7 @@ class StepChecks:
     def _name_changed_values(self) -> None:
         """Warns about values that were changed outside ``live.commit()``.
 
-        This is not an error: scripts written for release 0.2.0 may do it, and an object may be a counter used only for
-        logging.
+        This is not an error, because an object may be a counter used only for logging.
         """
         changed = [name for name, now in self._present_values().items() if now != self._values.get(name, now)]
         for name in {name.partition(".")[0]: name for name in reversed(changed)}.values():

@@ -3,9 +3,9 @@
 Adapters report to a ``lifecycle``, whose transitions are a pure table in ``phases``. It holds a ``pending_state`` until
 the script reaches its position, and runs the ``duties`` before a step, one of which is the ``drill``.
 
-``training_run`` chooses where to resume from, writes checkpoints, and stops on SIGTERM. ``save_schedule`` decides when
-a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes, and ``bad_steps`` keeps NaN out of
-snapshots.
+``resumable_run`` chooses where to resume from. Its subclass in ``training_run`` writes checkpoints, and stops on
+SIGTERM. ``save_schedule`` decides when a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes,
+and ``bad_steps`` keeps NaN out of snapshots.
 
 ``intervals`` computes the snapshot interval, ``pacing`` converts it to steps, and ``step_clock`` supplies timings to
 both. ``stalls`` detects ranks whose loops differ in length. ``trainings`` identifies which run of a job a call refers

@@ -12,7 +12,10 @@ from seamark._objects.store import text_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.disk_storage import write_postponed as write_postponed
+from seamark._storage.disk.formats import Destination
 from seamark._storage.disk.object_directory import open_directory
+from seamark._storage.disk.reader import newest_step
+from seamark._storage.disk.state_directory import StateDirectory
 from seamark._torch.group import gather, own_rank
 from seamark._worker.calls.call import Call
 
@@ -30,7 +33,8 @@ def write_apart(location: str, job: str, call: Call, shards: Sequence[Shard], st
     if error := next(filter(None, gather(error)), ""):
         return error
     storage = DiskStorage(directory, call, shards, None)
-    storage.reports, storage.may_divide = False, directory.has_manifests and not PLAIN_CHECKPOINTS.read()
+    storage.reports = False
+    storage.destination = Destination(directory.has_manifests, wants_plain=PLAIN_CHECKPOINTS.read(), is_final=True)
     with call.saving():
         return storage.write(step, state)
 
@@ -47,7 +51,19 @@ def keep_only(location: str, steps: Sequence[int]) -> None:
         return
     if not kept:
         directory.store.delete_folder() if directory.has_manifests else directory.remove()
-    elif directory.has_manifests:
+    else:
+        _drop_others(directory, kept, steps)
+
+
+def drop_if_newest(location: str, step: int) -> None:
+    """Deletes all checkpoints in a directory if the newest is of ``step``. The other files stay."""
+    directory = open_directory(location)
+    if newest_step(directory) == step:
+        _drop_others(directory, set(), ())
+
+
+def _drop_others(directory: StateDirectory, kept: set[int], steps: Sequence[int]) -> None:
+    if directory.has_manifests:
         archive = Archive(directory.store)
         archive.delete([each for each in {*archive.published(), *archive.begun()} if each.step not in kept])
     else:

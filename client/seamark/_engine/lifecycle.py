@@ -141,6 +141,8 @@ class Lifecycle:
         self._step_began = perf_counter()
         self._is_idle = False
         """Whether the latest step began without duties, and the state has not been told of its end."""
+        self._note_gradient: Callable[[], None] = _do_nothing
+        """The guard's only work in an idle step, which saves the calls that look the guard up."""
         STEPS.sleepers.add(self)
         UPDATES.install(in_compiled_code=True)
 
@@ -189,6 +191,7 @@ class Lifecycle:
         RESIZING.sizes = None
         with explained(), self._refusing():
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
+            self._note_gradient = run.guard.note_gradient
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
             self._latest = self._begin_error_reports(saved, is_restored=found is not None)
@@ -197,7 +200,7 @@ class Lifecycle:
                 duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)
             if size := saved.get("step_size"):
-                state.step_meter.latest = StepSize(*size[: len(StepSize._fields)])
+                state.step_meter.latest = StepSize(*size)
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))
@@ -277,7 +280,7 @@ class Lifecycle:
         else:
             self._is_idle = run.is_in_step = True
             STEPS.is_observed, run.updates_before = False, UPDATES.count
-            run.guard.note_gradient()
+            self._note_gradient()
 
     def step_ended(self) -> None:
         """Reports that the step in progress is complete, if there is one."""
@@ -442,5 +445,10 @@ class Lifecycle:
                 self._record.mark_unprotected()
             case Effect.RELEASE_STATE:
                 self.pending, self.run.is_in_step, self._is_idle = None, False, False
+                self._note_gradient = _do_nothing
                 for name in ("_state", "_duties"):
                     vars(self).pop(name, None)
+
+
+def _do_nothing() -> None:
+    pass

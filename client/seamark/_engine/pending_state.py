@@ -8,7 +8,8 @@ from typing import Any
 
 from seamark._base.aborts import RunRefused
 from seamark._base.shown_paths import shown_path
-from seamark._engine.training_run import Found, TrainingRun
+from seamark._engine.resumable_run import Found
+from seamark._engine.training_run import TrainingRun
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.resizing import RESIZING

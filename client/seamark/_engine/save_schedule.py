@@ -1,4 +1,4 @@
-"""Pure rules for when a checkpoint is due, which `TrainingRun` evaluates at each vote.
+"""Pure rules for when a checkpoint is due, which a run evaluates at each vote or commit.
 
 The state is saved at the end of a loop and on SIGTERM regardless of the rule. For the snapshot interval, see
 ``pacing.py``.
@@ -23,8 +23,8 @@ class SinceSave(NamedTuple):
     Attributes:
         step: the steps that are done.
         saved_step: the step of the last checkpoint, or the step at which this attempt started.
-        seconds: since the last save ended. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
-            and have no common clock.
+        seconds: since the last save ended. It is 0 for ``call.live``, whose ranks decide without a vote and have no
+            common clock.
         interval: the seconds between saves that lose the least time (``host_plan.py``).
     """
 

@@ -40,6 +40,8 @@ from seamark._worker.connection.notices import log_only, tell_user
 from seamark._worker.errors.hook_errors import contained, has_failed
 from seamark._worker.stops.preemption import has_sigterm
 
+NO_VOTE = Vote()
+"""The vote of a rank that has nothing to tell."""
 LEAD = 5
 """How many steps before a snapshot the hooks start observing the data loaders."""
 LONGEST_BETWEEN_RINGS = 16.0
@@ -90,9 +92,14 @@ class Snapshots:
         clock: StepClock,
         position: Callable[[], tuple[int, bool]],
     ) -> None:
-        self._call, self.memory, self._disk, self._guard = call, memory, disk, guard
+        self._call = call
+        self.memory = memory
+        self._disk = disk
+        self.guard = guard
         self.next_save_at = math.inf
         """The monotonic time at which the next checkpoint is due, for ``seamark status``."""
+        self.next_save_step = NEVER
+        """The step at which the next checkpoint is due, if the schedule counts steps."""
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
@@ -130,7 +137,7 @@ class Snapshots:
                 self.voting.result()
         vote = self.voting.result() if self.voting else None
         UPDATES.cancel(self.before_update)
-        self._guard.raise_if_refused()
+        self.guard.raise_if_refused()
         if self.refusal:
             raise StoppedAsDifferent(self.refusal)
         return vote or Vote()
@@ -143,7 +150,7 @@ class Snapshots:
         has_saved, plan = self._clock.before_step(step, seconds), self._plan
         self._asks |= has_saved and self._rank > 0 and self._pacing.share == "auto"
         # The origin of a NaN would be forgotten by the next vote.
-        self._guard.watch_gradient(is_wanted=not self._is_vote_far)
+        self.guard.watch_gradient(is_wanted=not self._is_vote_far)
         has_vote = step >= plan.vote or self._is_needed(step)
         if self._bell or not has_vote:
             bell = self._open_bell()
@@ -161,7 +168,7 @@ class Snapshots:
         # A round may have been void.
         if has_sigterm() or self.memory.needs_vote or (self._bell and self._bell.is_overdue):
             vote = step
-        return max(step + 1, min(vote, self._plan.snapshot - LEAD, failed - 1, self._guard.next_step(step) - 1))
+        return max(step + 1, min(vote, self._plan.snapshot - LEAD, failed - 1, self.guard.next_step(step) - 1))
 
     def close_bell(self) -> None:
         """Closes the bell, if there is one. A later step without a vote gets a new one."""
@@ -205,19 +212,19 @@ class Snapshots:
         return self._bell
 
     def _is_needed(self, step: int) -> bool:
-        return step == self.failed_step or self._guard.needs(step)
+        return step == self.failed_step or self.guard.needs(step)
 
     def check(self, step: int) -> None:
         """Checks the current state, and raises `BadStep` or `RestartAbort` if it is bad."""
         self.last_vote()
-        if check := self._guard.begin_check(step):
-            if self._guard.compares:
+        if check := self.guard.begin_check(step):
+            if self.guard.compares:
                 check.compute_checksums()
-            vote = Vote(*totals(self._guard.vote(check, Vote())))
-            self._guard.judge(check, vote, None, self.memory.is_invalid, drop=lambda: None)
-            self._guard.raise_if_refused()
+            vote = Vote(*totals(self.guard.vote(check, Vote())))
+            self.guard.judge(check, vote, None, self.memory.is_invalid, drop=lambda: None)
+            self.guard.raise_if_refused()
 
-    def take(self, step: int, state: LoopState | None, own: Vote) -> None:
+    def take(self, step: int, state: LoopState | None, own: Vote = NO_VOTE) -> None:
         """Holds a vote, and takes a snapshot if one is due.
 
         Args:
@@ -241,7 +248,7 @@ class Snapshots:
             self._warn_of_plan()
             self._name_cost()
         is_due = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
-        is_wanted = is_due and (not memory.is_full or self._guard.needs(step))
+        is_wanted = is_due and (not memory.is_full or self.guard.needs(step))
         own = own._replace(waits=is_due and not is_wanted and self._pacing.is_overdue)
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
@@ -257,8 +264,8 @@ class Snapshots:
         if not own.loop_ends:
             own = self._with_plan(step, own, has_snapshot=is_wanted)
         own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))
-        is_left, is_bad = self._is_overlapped(), check is not None and self._guard.knows_of_bad(check)
-        gradient, follower = self._guard.scan_gradient(), self.follower and self.follower()
+        is_left, is_bad = self._is_overlapped(), check is not None and self.guard.knows_of_bad(check)
+        gradient, follower = self.guard.scan_gradient(), self.follower and self.follower()
 
         def finish() -> Vote:
             gpu.allow_calls_during_capture()
@@ -308,6 +315,7 @@ class Snapshots:
         if self._rank:
             return own
         calm_vote = self._pacing.calm_vote(step, plan, min(self._longest, self.next_save_at - time.monotonic()))
+        calm_vote = min(calm_vote, max(plan.vote, self.next_save_step))
         return own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot, calm_vote=calm_vote)
 
     def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
@@ -374,7 +382,7 @@ class Snapshots:
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Starts copying and checking the state. Returns the check and the checked tensors' indices in the copy."""
-        memory, guard, trained, numbers = self.memory, self._guard, None, {}
+        memory, guard, trained, numbers = self.memory, self.guard, None, {}
         packed = None
         if state:
             with contained():
@@ -423,9 +431,9 @@ class Snapshots:
             return None
         if check and result.not_finite:
             check.state.found |= {name for name, number in numbers.items() if number in result.not_finite}
-        if check is None or self._guard.may_keep(check):
+        if check is None or self.guard.may_keep(check):
             if check:
-                compared = numbers.items() if self._guard.compares else ()
+                compared = numbers.items() if self.guard.compares else ()
                 check.checksums = {name: result.contents[number].checksum for name, number in compared}
             self.memory.publish(result)
         return check
@@ -434,12 +442,12 @@ class Snapshots:
         """Sums the ranks' votes, then keeps, drops or saves the snapshot. Runs in the background thread."""
         memory = self.memory
         own = memory.vote(own)
-        vote = Vote(*totals(self._guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))
+        vote = Vote(*totals(self.guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))
         # A rank without a check has no snapshot either, so a bad state is not kept, and the next check finds it.
         if (
             check
             and not vote.unchecked
-            and not self._guard.judge(
+            and not self.guard.judge(
                 check, vote, memory.group, lambda: memory.is_invalid(groups), drop=lambda: memory.drop(step)
             )
         ):

@@ -148,7 +148,7 @@ class OpenTraining:
         training = identify(known.trainings, place, paths)
         self.number = training.number
         self._is_new = training.number == len(known.trainings)
-        # The same relative path is right also on hosts with different working directories.
+        # Accept equal relative paths, although the hosts' working directories differ.
         is_as_named = (len(given) == 1 or len(paths) == 1) and training.directory in paths
         if self._is_new and not is_as_named:
             raise WrongDirectory(
@@ -185,10 +185,8 @@ class OpenTraining:
 
     def note_finished(self, steps: int) -> None:
         """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
-        now = time.monotonic()
-        self.finished[0], self.finished[1] = steps, now
-        if self._finished:
-            Finished(steps, now).write_header(self._finished)
+        self.finished[0] = steps
+        self.finished[1] = time.monotonic()
 
     def noted_steps(self, *, of_host: bool = False) -> int:
         """Returns the number of completed steps that this rank last recorded in host memory.
@@ -258,6 +256,16 @@ class OpenTraining:
     def is_shared(self) -> bool:
         """Whether all hosts see the same directory. It is known after `begin`."""
         return self._training.is_shared
+
+    @property
+    def earlier_uses(self) -> int:
+        """How many earlier runs of the job have named the same directory."""
+        return self._training.earlier_uses
+
+    @property
+    def ended_directories(self) -> list[str]:
+        """The directories that the job's finished runs have named, also those that this process has not seen."""
+        return [training.directory for training in self._known.trainings if training.has_ended and training.directory]
 
     @property
     def first_step(self) -> int | None:

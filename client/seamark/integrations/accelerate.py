@@ -54,7 +54,6 @@ def live_state(
         return objects if accelerator.scaler is None else {**objects, SCALER: accelerator.scaler}
 
     live = call.live(build_for_accelerator, directory, **options)
-    live.accelerate_rules.is_ported = True
     # After a fault the accelerator is new, but a process that has lived through it has the objects of the old one.
     accelerator.scaler = live.state.objects.get(SCALER)
     for _, model in live.state.models():

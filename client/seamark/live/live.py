@@ -16,7 +16,7 @@ from seamark._checks.commits import StepChecks, Updates
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
 from seamark._engine import save_schedule
-from seamark._engine.training_run import TrainingRun, has_got_sigterm
+from seamark._engine.resumable_run import has_got_sigterm
 from seamark._state.loaders.batches import Batches
 from seamark._state.own_state import Moment
 from seamark._torch import gpu, nccl
@@ -26,7 +26,7 @@ from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.user_stops import ask_for_sigterm
 from seamark.live import equal_ranks
-from seamark.live.agreement import InMemory
+from seamark.live.live_run import LiveRun
 from seamark.live.live_state import Build, LiveState
 from seamark.live.plan import StatePhase
 
@@ -56,10 +56,10 @@ class Live:
         if every < 1:
             raise ValueError(f"every must be 1 or more, not {every}")
         self._call, self._rank = call, dist.get_rank()
-        self._run = TrainingRun(call, save_schedule.FOR_LIVE(every))
+        self._run = LiveRun(call, save_schedule.FOR_LIVE(every))
         self._run.open(os.fspath(directory or ""), "call.live()")
         self._kept = LiveState(call, self._run, build, seed, max_overhead, bad_steps)
-        self.state, self.accelerate_rules = self._kept.state, self._kept.accelerate_rules
+        self.state = self._kept.state
         self._is_tensor_parallel = self.state.is_tensor_parallel()
         self._setup: RepeatedSetup | None = None
         """Checks the setup code that runs again on resume. None once the script reaches the loop that resumes."""
@@ -105,20 +105,6 @@ class Live:
     def is_in_step(self) -> bool:
         """Whether a step has begun and is not committed yet."""
         return self._kept.is_in_step
-
-    # No script needs the next three, but release 0.2.0 has made them public.
-
-    def update(self) -> None:
-        with self._call.atomic():
-            self._kept.update()
-        self._run.count_step(self._kept)
-        self._checks.after_commit()
-
-    def report(self) -> InMemory:
-        return self._kept.report()
-
-    def close_loaders(self) -> None:
-        self._kept.close_loaders()
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -285,7 +271,7 @@ class Live:
     def _commit(self, updates: Updates, *, skips: bool) -> None:
         self._checks.before_commit(self.step, updates)
         if not skips:
-            self.accelerate_rules.before_commit(self.step)
+            self._kept.accelerate_rules.before_commit(self.step)
         self._kept.seeding.name_difference()
         self._kept.positions.keep(self.step + 1)
         self._kept.workers.keep(self.step + 1)
@@ -304,9 +290,12 @@ class Live:
             _, host_goes_away = self._vote(ready=True, skips=skips)
         self.state.drop_backup()
         self._run.snapshots.before_update()
-        self.update()
+        with self._call.atomic():
+            self._kept.update()
+        self._run.count_step(self._kept)
+        self._checks.after_commit()
         if not skips:
-            self.accelerate_rules.after_commit(self.step - 1)
+            self._kept.accelerate_rules.after_commit(self.step - 1)
             self._kept.check_savable()
         self._kept.stops = host_goes_away
         # An evaluation behind the commit may change a value.

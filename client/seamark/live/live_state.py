@@ -16,7 +16,7 @@ from seamark._checks.accelerate_rules import AccelerateRules
 from seamark._checks.between_loops import IdleParameters
 from seamark._checks.commits import Updates
 from seamark._checks.reachable import shared_with
-from seamark._engine.training_run import Found, Peers, TrainingRun
+from seamark._engine.resumable_run import Found, Peers
 from seamark._state.encoding import pack
 from seamark._state.loaders.positions import KeptWorkers, Positions
 from seamark._state.loop_state import CommittedState
@@ -35,6 +35,7 @@ from seamark._worker.connection.notices import report_found, tell_user
 from seamark.live.agreement import Agreement, InMemory, Introduction, agree
 from seamark.live.building import build_to_load
 from seamark.live.equal_ranks import Difference, compare_names
+from seamark.live.live_run import LiveRun
 from seamark.live.plan import PeerPlan, StatePhase
 from seamark.live.seeding import Seeding
 
@@ -58,7 +59,7 @@ class LiveState(CommittedState):
     def __init__(
         self,
         call: Call,
-        run: TrainingRun,
+        run: LiveRun,
         build: Build,
         seed: int | EllipsisType | None,
         max_overhead: float | None,

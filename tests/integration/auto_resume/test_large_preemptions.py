@@ -44,7 +44,7 @@ def resume(home: Path, plain: str) -> str:
 
 @pytest.mark.parametrize(("setting", "emergency", "ordinary"), [("0", 1, 0), ("1", 0, 1)])
 def test_sigterm_loses_no_step_and_leaves_one_checkpoint(tmp_path, plain, setting, emergency, ordinary):
-    with job(tmp_path, "first", f"SEAMARK_PLAIN_SAVE_AT_SIGTERM={setting}") as run:
+    with job(tmp_path, "first", f"SEAMARK_PLAIN_CHECKPOINTS={setting}") as run:
         wait_for("step 100", (tmp_path / "reached").exists, 200)
         run.process.terminate()
         assert run.finish(100) == 143

@@ -11,19 +11,20 @@ from typing import Any
 
 import pytest
 import torch
-from lightning.pytorch import LightningModule, Trainer, seed_everything
+from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, random_split
 from torchmetrics import MeanMetric
 
 import seamark
-from seamark._worker.connection.notices import tell_user
 from seamark._worker.stops import preemption
 from seamark.integrations.lightning import fit
 from support.one_rank import Unsaved
 from support.proofs import size
+from support.wrapped_trainers import next_job, without_snapshots
+from support.wrapped_trainers import survive_sigterm as survive_sigterm
 
 pytestmark = pytest.mark.inprocess
 
@@ -80,7 +81,9 @@ class Model(LightningModule):
         return [optimizer], [by_metric, {"scheduler": StepLR(optimizer, 1, 0.9)}]
 
 
-def outcome(home: Path, faults: Faults, monitor: str, interval: str, every: int, options: dict[str, Any]) -> Any:
+def outcome(
+    home: Path, faults: Faults, monitor: str, interval: str, every: int, options: dict[str, Any], *more: Callback
+) -> Any:
     """All that a training has decided. With ``every=0`` it runs without Seamark."""
 
     @seamark.unwrapped
@@ -88,7 +91,7 @@ def outcome(home: Path, faults: Faults, monitor: str, interval: str, every: int,
         call._number, preemption._sigterm_received = 0, False  # as in a new process
         best, stop = ModelCheckpoint(monitor="val"), EarlyStopping("val", min_delta=0.02, patience=2)
         limits = {"max_epochs": 4} | options
-        trainer = Trainer(**QUIET, **limits, logger=CSVLogger(home), log_every_n_steps=1, callbacks=[best, stop])
+        trainer = Trainer(**QUIET, **limits, logger=CSVLogger(home), log_every_n_steps=1, callbacks=[best, stop, *more])
         model, data = Model(faults, monitor, interval), (DataLoader(SAMPLES, 2), DataLoader(SAMPLES, 4))
         if every:
             fit(trainer, call, model, *data, directory=home / "own", every=every, weights_only=True)
@@ -115,7 +118,9 @@ def quiet() -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("kind", "every"), [("raise", 1), ("term", 100), *size([], [("raise", 3)])])
+@pytest.mark.parametrize(
+    ("kind", "every", "has_snapshots"), [("raise", 1, False), ("term", 100, True), *size([], [("raise", 3, True)])]
+)
 @pytest.mark.parametrize(
     ("monitor", "interval", "options"),
     [
@@ -128,10 +133,11 @@ def quiet() -> None:
     ids=str,
 )
 def test_faults_change_no_decision(
-    tmp_path: Path, kind: str, every: int, monitor: str, interval: str, options: dict[str, Any]
+    tmp_path: Path, kind: str, every: int, has_snapshots: bool, monitor: str, interval: str, options: dict[str, Any]
 ) -> None:
     plain = outcome(tmp_path / "plain", Faults(), monitor, interval, 0, options)
-    assert outcome(tmp_path, Faults(kind), monitor, interval, every, options) == plain
+    more = [] if has_snapshots else [without_snapshots()]
+    assert outcome(tmp_path, Faults(kind), monitor, interval, every, options, *more) == plain
 
 
 def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -151,43 +157,49 @@ def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pyte
     assert "continues" not in caplog.text
     # A replacement leaves out the first call.
     assert sweep(1, [0.3]) == plain[2:]
-    assert f"continues after step 3, from {tmp_path}/training-3/" in caplog.text
+    next_job(tmp_path)
+    assert sweep(0, [0.1, 0.2]) + sweep(1, [0.3]) == plain
+    assert f"continues after step 4, from {tmp_path}/training-3/" in caplog.text
 
 
-def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
+def test_a_given_seed_decides_the_order(tmp_path: Path) -> None:
     @seamark.unwrapped
     def trained(seed: int, directory: str, call: seamark.CallWrapper) -> list[float]:
-        call._number = 0
-        monkeypatch.setattr(os, "environ", os.environ.copy())
-        seed_everything(seed, verbose=False)
         trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, max_epochs=2, limit_val_batches=0)
         model = Model(Faults())
-        fit(trainer, call, model, DataLoader(SAMPLES, 2, shuffle=True), directory=tmp_path / directory, every=5)
+        fit(trainer, call, model, DataLoader(SAMPLES, 2, shuffle=True), directory=tmp_path / directory, seed=seed)
         return model.layer.weight.tolist()
 
-    tell_user.cache_clear()
-    first = trained(1, "first")
-    assert trained(2, "second") != first
-    assert trained(2, "first") == first, "a training that continues keeps its seed"
-    assert "differ from those of trainer.fit() without Seamark" in caplog.text
+    assert trained(1, "first") == trained(1, "second") != trained(2, "third")
 
 
-def test_a_hook_that_an_epoch_has_missed_is_named(tmp_path: Path, caplog) -> None:
-    class Curriculum(Callback):
-        def on_train_epoch_start(self, trainer, module):
-            module.train()
+@pytest.mark.parametrize("is_seeded", [True, False])
+def test_a_restart_in_process_splits_the_data_as_before(
+    tmp_path: Path, is_seeded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
+    splits = Unsaved([])
+
+    class Splitting(Model):
+        def train_dataloader(self) -> DataLoader[Any]:
+            part, _ = random_split(SAMPLES, [6, 2])
+            splits.append(tuple(part.indices))
+            return DataLoader(part, 2)
+
+    model = Splitting(Faults("raise"))
+    torch.manual_seed(1) if is_seeded else torch.seed()
 
     @seamark.unwrapped
-    def main(steps: int, call: seamark.CallWrapper) -> None:
+    def main(call: seamark.CallWrapper) -> None:
         call._number = 0
-        options = {"max_steps": steps, "limit_val_batches": 0, "callbacks": [Curriculum()]}
-        trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, **options)
-        fit(trainer, call, Model(Faults()), DataLoader(SAMPLES, 2), directory=tmp_path, every=2)
+        trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, max_epochs=1, limit_val_batches=0)
+        fit(trainer, call, model, directory=tmp_path)
 
-    main(3)
-    assert "Curriculum" not in caplog.text
-    main(4)
-    assert "does not call on_train_epoch_start of Curriculum again" in caplog.text
+    for _ in range(2):
+        with pytest.raises(InterruptedError):
+            main()
+    first, second = splits.copy()
+    assert first == second
 
 
 def test_a_trainer_may_train_a_second_stage(tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ from seamark._auto.adapters.attributes import AttributeState, Holder
 from seamark._auto.adapters.one_name import Renaming, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord
 from seamark._auto.adapters.trainings import RecordedTraining, describe, name_protected, packed_files
+from seamark._auto.record.events import read_events
 from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
 from seamark._auto.trainers.frozen import FrozenWeights
@@ -60,8 +61,8 @@ from seamark._base.shell import shell_word
 from seamark._base.shown_paths import shown_path
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.duties import Unsavable
-from seamark._engine.lifecycle import Lifecycle, LoopRecord
-from seamark._engine.save_schedule import FOR_AUTO_RESUME
+from seamark._engine.lifecycle import Lifecycle
+from seamark._engine.save_schedule import FOR_AUTO_RESUME, SaveSchedule
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._protocol.messages.advice import FOR_NEXT_JOB
@@ -97,16 +98,14 @@ class TrainerAdapter:
     """Connects a framework's trainer to a `Lifecycle` during one ``fit`` or ``train`` call.
 
     Args:
-        output: the framework's output directory. Rank 0's value is used. If None, Seamark writes no checkpoints,
-            because the framework's own are used.
+        output: the framework's output directory. Rank 0's value is used.
         name: the name of Seamark's subdirectory in ``output``.
-        run: an existing `TrainingRun` to use. Seamark's ``fit`` and ``train`` pass the one that also manages the
-            framework's checkpoints.
         trainer: the framework's object, which may hold the new name of a dated folder.
+        schedule: says when to write a checkpoint. Defaults to ``SEAMARK_SAVE_EVERY``.
 
     Attributes:
         lifecycle: gets the events of the trainer's steps and checkpoints.
-        recorded: this training loop's entry in the run record, or None if ``output`` is None.
+        recorded: this training loop's entry in the run record.
         saved: after `begin`, the extra data that the framework stored with the restored state, or None if no state was
             found.
         has_ended: whether the state is from after the last step.
@@ -115,36 +114,36 @@ class TrainerAdapter:
         passed_batches: the number of completed batches that the latest `epoch` has skipped.
     """
 
+    is_called_by_script = False
+    """Whether the script has named the directory to Seamark, which ``--auto-resume`` then leaves alone."""
+
     def __init__(
         self,
-        output: str | os.PathLike[str] | None,
+        output: str | os.PathLike[str],
         name: str = DIRECTORY,
-        run: TrainingRun | None = None,
         trainer: object = None,
+        schedule: SaveSchedule | None = None,
     ) -> None:
         found_trainings.note_found()
         refuse(why_no_rank())
         self._max_overhead = MAX_OVERHEAD.read()
-        self.run = run or TrainingRun(current_call(), FOR_AUTO_RESUME(SAVE_EVERY.read()))
+        self.run = TrainingRun(current_call(), schedule or FOR_AUTO_RESUME(SAVE_EVERY.read()))
         self.lifecycle = Lifecycle(self.run, on_give_up=_leave_alone)
         # A later training must not take the state of the first one for its own.
-        is_first = output is not None and not _has_ended and launched.set_number() == 1
-        self._script = current_run()
-        self.recorded: TrainerRecord | None = None
+        is_first = not self.is_called_by_script and not _has_ended and launched.set_number() == 1
+        self._script = None if self.is_called_by_script else current_run()
+        self.recorded: TrainerRecord
         with explained():
-            if output is not None and self._script:
+            if self._script:
                 # An attempt that has failed in its setup code may have made the folder.
                 folder = Renaming(self._script.outputs.first_names()).of(str(output))
                 self.recorded = RecordedTraining(self._script, None, folder, name, is_first=is_first, trainer=trainer)
-            elif output is not None:
+            else:
                 self.recorded = TrainerRecord(str(output), name, is_first=is_first)
         self._trainer = trainer
         self._restore_first_names()
-        record = self.recorded or LoopRecord("")
-        self._was_interrupted = (
-            self.recorded is not None and self.recorded.was_there and urls.absolute(record.directory) not in _has_ended
-        )
-        self.lifecycle.open(record, "the trainer")
+        self._was_interrupted = self.recorded.was_there and urls.absolute(self.recorded.directory) not in _has_ended
+        self.lifecycle.open(self.recorded, "the trainer")
         # With the flag, the run's record leads a later job to the directory.
         is_lost = is_first and not self._script and not TRAINER_DIR.read()
         if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
@@ -159,7 +158,7 @@ class TrainerAdapter:
 
     @property
     def directory(self) -> str:
-        """The checkpoint directory, or an empty string if Seamark writes no checkpoints."""
+        """The checkpoint directory."""
         return self.run.training.directory
 
     @property
@@ -198,7 +197,7 @@ class TrainerAdapter:
         Call it after the framework has built its objects, just before training.
 
         Args:
-            name: a description of the trainer and its strategy to show to the user. If empty, no message is shown.
+            name: a description of the trainer and its strategy to show to the user.
             step: the step at which the framework would start. It is above 0 if the framework has loaded its own
                 checkpoint.
             objects: the objects to track, as for `seamark.track`.
@@ -250,7 +249,7 @@ class TrainerAdapter:
         script_handlers.WATCHERS.add(baseline)
         script_handlers.WATCHERS.add(self._attributes)
         self._note_end(has_ended=False)
-        if name and own_rank() == 0:
+        if own_rank() == 0:
             name_protected(name)
 
     def _restore_first_names(self) -> None:
@@ -338,7 +337,7 @@ class TrainerAdapter:
         if is_protected and script and any(gather(is_early and script_handlers.stop_request())):
             return
         script_handlers.forget_requests()
-        if is_protected and state and self.directory:
+        if is_protected and state:
             if not self.has_ended:
                 lifecycle.loop_exhausted()
                 lifecycle.confirm_end()
@@ -377,12 +376,17 @@ class TrainerAdapter:
         return {path: each for path, each in self._attributes.loaders().items() if id(each) not in left_out}
 
     def _note_end(self, *, has_ended: bool) -> None:
-        if self.directory:
-            _has_ended[urls.absolute(self.directory)] = has_ended
-            if self._script:
-                self._script.note_trainers(have_ended=all(_has_ended.values()))
-            else:
-                _remove_at_exit(os.getpid())
+        _has_ended[urls.absolute(self.directory)] = has_ended
+        if self._script:
+            self._script.note_trainers(have_ended=all(_has_ended.values()))
+        else:
+            _remove_at_exit(os.getpid())
+
+    def _adopt_ended(self) -> None:
+        """Has this process also remove the states of trainers in the wrapped calls that it has skipped."""
+        for directory in self.run.training.ended_directories:
+            if os.path.basename(directory) == DIRECTORY and read_events(directory):
+                _has_ended.setdefault(directory, True)
 
 
 def about_later_runs(directory: str, command: Sequence[str]) -> str:

@@ -111,9 +111,9 @@ def attach() -> None:
                         "transformers does not support URLs: it writes its own checkpoints to the local folder "
                         f"{Path(output)}"
                     )
-                hooks.enter_context(TrainerLoop(trainer, adapter, is_named=True).attached())
+                hooks.enter_context(TrainerLoop(trainer, adapter).attached())
                 # The output directory of a run with a parent may have that parent's later checkpoints.
-                has_state = adapter.run.prefers_snapshot() or bool(adapter.run.parent and adapter.run.parent[1])
+                has_state = adapter.run.has_snapshot_in_memory or bool(adapter.run.parent and adapter.run.parent[1])
                 resume_from_checkpoint = None if has_state else _usable(resume_from_checkpoint, trainer)
             return run(resume_from_checkpoint)
 
@@ -172,11 +172,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     Args:
         trainer: the trainer, which is about to train.
         adapter: has the state and the lifecycle.
-        is_named: whether to tell the user which trainer auto-resume is attached to.
     """
 
-    def __init__(self, trainer: Trainer, adapter: TrainerAdapter, *, is_named: bool) -> None:
-        self._trainer, self._adapter, self._is_named = trainer, adapter, is_named
+    def __init__(self, trainer: Trainer, adapter: TrainerAdapter) -> None:
+        self._trainer = trainer
+        self._adapter = adapter
         self._lifecycle = adapter.lifecycle
         self._history = _History()
         self._is_on = self._has_epoch = self._has_length = False
@@ -220,7 +220,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                     objects, frozen, left_out = deepspeed_engine.state_of(
                         trainer.deepspeed, objects["schedule"], holders, frozen
                     )
-                name = self._name() if self._is_named else ""
+                name = self._name()
                 suspect_untested(self._untested())
             adapter.begin(
                 name,
@@ -237,8 +237,9 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             return
         self._is_on, self._saved, self._began = True, adapter.saved, time.time()
         if self._saved is not None:
-            self._earlier_seconds = self._saved.get("seconds", 0.0)
-            if (ranks := self._saved.get("ranks", args.world_size)) != args.world_size and not adapter.has_ended:
+            self._earlier_seconds = self._saved["seconds"]
+            ranks = self._saved["ranks"]
+            if ranks not in (None, args.world_size) and not adapter.has_ended:
                 tell_user(
                     f"the world size has changed from {ranks} to {args.world_size}. The Trainer keeps its step count "
                     f"and stops at step {state.max_steps} at the latest, as after resume_from_checkpoint. So it may "
@@ -313,7 +314,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         if saved is not None and self._epoch < saved["epoch"]:
             return None
         if saved is not None:
-            self._skipped = rescaled(saved["skipped"], saved.get("batch size"), trainer.args.train_batch_size)
+            self._skipped = rescaled(saved["skipped"], saved["batch size"], trainer.args.train_batch_size)
         elif self._epoch == given["epochs_trained"] and given["resume_from_checkpoint"] is not None:
             self._skipped = 0 if trainer.args.ignore_data_skip else given["steps_trained_in_current_epoch"]
         if self._skipped:

@@ -25,6 +25,7 @@ from seamark._state.layout import Fingerprint, Layout
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
 from seamark._storage.disk import rollback, shares
+from seamark._storage.disk.formats import Destination, Format, choose_format
 from seamark._storage.disk.giving_way import rotate, write_within_room
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step, parts_of_step
@@ -85,7 +86,7 @@ class DiskStorage(Storage):
     Attributes:
         began, ended: when the most recent save started, and when a rank was last known to be writing it. After a
             restart, only rank 0 knows this.
-        may_divide: whether checkpoints may be divided, which ``torch.load`` can't read.
+        destination: decides the format of the checkpoints. By default they are plain.
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` skipped an incomplete checkpoint.
         wanted_step: if set, `read` rolls back to this step.
@@ -115,7 +116,8 @@ class DiskStorage(Storage):
         self._unreported: int | None = None
         """The step of the snapshot that this rank writes."""
         self.kept, self.has_left_out, self.is_in_store = directory.kept, False, directory.has_manifests
-        self.may_divide = self._is_divided = False
+        self.destination = Destination(directory.has_manifests, wants_plain=True)
+        self._is_divided = False
         self.wanted_step: int | None = None
         self.has_gone_back = False
         self.outputs: OutputSender | None = None
@@ -197,8 +199,8 @@ class DiskStorage(Storage):
             rollback.record(self._directory, step)
         report_found(self._directory.path, step)
 
-    def write(self, step: int, state: PackedState, *, is_plain: bool = False) -> str:
-        """Writes a checkpoint synchronously, undivided if ``is_plain``. Returns an error message, or an empty string.
+    def write(self, step: int, state: PackedState) -> str:
+        """Writes a checkpoint synchronously. Returns an error message, or an empty string.
 
         Raises an InvalidStateError if NCCL has failed on any rank, since that rank may have sent corrupt values.
         """
@@ -217,7 +219,7 @@ class DiskStorage(Storage):
 
         fingerprints = fingerprints_of(packed.entries(contents, []))
         source = _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
-        if write := self._prepare(source, None, may_divide=self.may_divide and not (is_plain and not self.is_in_store)):
+        if write := self._prepare(source, None):
             write()
         return self._agree_on_error(step, self._last[1] if write else "")
 
@@ -283,7 +285,7 @@ class DiskStorage(Storage):
 
     def postpone(self, step: int, snapshot: SnapshotView) -> None:
         """Prepares the final checkpoint, so that `write_postponed` can write it later without the other ranks."""
-        if part := self._prepare(_Source.of(step, snapshot), None, may_divide=self.may_divide):
+        if part := self._prepare(_Source.of(step, snapshot), None):
             # Until then the script may change its working directory, or remove its output.
             self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
             directory.add(())
@@ -316,7 +318,7 @@ class DiskStorage(Storage):
 
         No other write may be in progress. The ranks communicate in ``group``.
         """
-        part, outputs = self._prepare(_Source.of(step, snapshot), group, may_divide=self.may_divide), self.outputs
+        part, outputs = self._prepare(_Source.of(step, snapshot), group), self.outputs
         streaming = self._directory.streaming
 
         def write() -> None:
@@ -390,12 +392,15 @@ class DiskStorage(Storage):
 
     # --- the parts -----------------------------------------------------------------------------------------
 
-    def _prepare(self, source: _Source, group: Any, *, may_divide: bool) -> Callable[[], None] | None:
+    def _prepare(self, source: _Source, group: Any) -> Callable[[], None] | None:
         """Chooses the format with all ranks. Returns a function that writes this rank's part, if it has one."""
         size = sum(each.size for each in source.fingerprints.values())
         has_large, attempt = totals([size >= packing.LARGE_STATE, 0 if self._rank else secrets.randbits(63)], group)
         self._attempt = f"{attempt:016x}"
-        if not (may_divide and has_large):
+        if choose_format(self.destination, is_large=bool(has_large)) is Format.PLAIN:
+            # Only rank 0 gets all fingerprints, which show whether tensors would be stored twice.
+            if_repeated = choose_format(self.destination, is_large=bool(has_large), repeats_tensors=True)
+            may_divide = if_repeated is Format.DIVIDED
             rule = functools.partial(
                 shares.plain_parts, shards=self._shards, may_divide=may_divide, shares_storage=not self.is_in_store
             )

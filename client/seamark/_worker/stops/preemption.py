@@ -86,12 +86,6 @@ def has_sigterm() -> bool:
     return _sigterm_received
 
 
-def take_sigterm_back() -> None:
-    """Reinstalls Seamark's SIGTERM handler, if it was active, after a framework has replaced it."""
-    if _handler_installed:
-        signal.signal(signal.SIGTERM, _on_sigterm)
-
-
 def end_at_sigterm() -> None:
     """Undoes ``preempted()``, so that SIGTERM terminates the process again, even if it was already received.
 

@@ -12,8 +12,9 @@ import pytest
 import torch
 
 import seamark
+from seamark._engine.resumable_run import Found, Peers
 from seamark._engine.save_schedule import AtMultiples, EverySeconds, EverySteps, SinceSave
-from seamark._engine.training_run import Found, Peers, TrainingRun
+from seamark._engine.training_run import TrainingRun
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import wait_for_writes
@@ -114,7 +115,7 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
     finally:
         sys.setprofile(None)
 
-    way = {("_engine", "_storage"), ("_storage", "_state"), ("_storage", "checkpointing")}
+    way = {("_engine", "_storage"), ("_storage", "_state"), ("_storage", "_checkpoint_files")}
     assert way <= {call[:2] for call in calls}
     # The file's writer asks where each tensor is in the slot, and at the end whether the slot is still unchanged.
     upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}

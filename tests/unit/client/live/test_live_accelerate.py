@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -117,13 +116,3 @@ def test_sharding_by_accelerate_is_refused(call) -> None:
     next(live.steps(1))
     with pytest.raises(RestartAbort, match="Accelerate's FSDP replaces the parameters"):
         live.commit(optimizer.step)
-
-
-@pytest.mark.parametrize("is_ported", [False, True])
-def test_a_schedule_in_the_loop_of_release_0_2_0_is_named(call, caplog, is_ported: bool) -> None:
-    accelerator = accelerate.Accelerator(cpu=True)
-    live = live_state(accelerator, call, build, "") if is_ported else call.live(build, "")
-    accelerator.state.num_processes = 2
-    next(live.steps(1))
-    live.commit(live.optimizer.step, live.schedule.step)
-    assert bool(re.search(r"steps a prepared LR scheduler 2 times.*live_state\(", caplog.text)) != is_ported

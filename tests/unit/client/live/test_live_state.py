@@ -59,7 +59,7 @@ def test_an_update_that_fails_leaves_no_usable_state_and_the_saved_one_is_read(c
             weights[step] = live.model[0].weight.detach().clone()
             forward(live)
             live.commit(live.optimizer.step, lambda step=step: 1 // (5 - step), live.optimizer.zero_grad)
-    assert live.report()[0] is StatePhase.TORN
+    assert call.kept_live.report().phase is StatePhase.TORN
     wait_for_writes()
     again = live_of(call, str(tmp_path / "ckpt"))
     assert again.step == 4

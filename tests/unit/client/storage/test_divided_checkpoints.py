@@ -30,12 +30,17 @@ def _each_state_is_large(monkeypatch):
 
 def test_both_formats_rotate_together_and_are_listed_as_regular(tmp_path):
     storage = new_job(str(tmp_path), 1, 2)
-    storage.write(3, state_at(3), is_plain=True)
-    storage.write(4, state_at(4))
+
+    def write(step, *, wants_plain):
+        storage.destination = storage.destination._replace(wants_plain=wants_plain)
+        storage.write(step, state_at(step))
+
+    write(3, wants_plain=True)
+    write(4, wants_plain=False)
     found = [(saved.step, saved.has_shares, saved.is_emergency) for saved in steps_in(str(tmp_path))]
     assert found == [(2, True, False), (3, False, False), (4, True, False)]
     for step in (5, 6, 7):
-        storage.write(step, state_at(step), is_plain=True)
+        write(step, wants_plain=True)
     assert steps(str(tmp_path)) == [5, 6, 7]
 
 

@@ -147,6 +147,22 @@ def lacks_slurm_requeue(trainer: Any) -> bool:
     return is_batch_task and type(environment).__name__ == "TorchElasticEnvironment" and not is_handled
 
 
+def loading_all_of(trainer: Any, path: str, loaded: Callable[[dict[str, Any]], None]) -> AbstractContextManager[None]:
+    """In this block the checkpoint ``path`` may have any pickled object, and ``loaded`` gets its contents."""
+
+    def load(original: Callable[..., dict[str, Any]], checkpoint_path: Any, **named: Any) -> dict[str, Any]:
+        if os.fspath(checkpoint_path) != path:
+            return original(checkpoint_path, **named)
+        if named.get("weights_only", False) is None:
+            # By default torch refuses hyperparameters that are not plain data, such as a path or a class.
+            named["weights_only"] = False
+        checkpoint = original(checkpoint_path, **named)
+        loaded(checkpoint)
+        return checkpoint
+
+    return wrapped(trainer.strategy, load_checkpoint=load)
+
+
 def saves_in_background(trainer: Any) -> bool:
     """Whether a checkpoint may still be unwritten when the next step begins."""
     return type(getattr(trainer.strategy, "_checkpoint_io", None)).__name__ == "AsyncCheckpointIO"
@@ -154,7 +170,7 @@ def saves_in_background(trainer: Any) -> bool:
 
 @contextlib.contextmanager
 def second_half_first(trainer: Any, saved: Mapping[str, Any]) -> Iterator[None]:
-    """Resumes from a checkpoint of Seamark's ``fit``, which was written just before ``on_advance_end``.
+    """Resumes from a checkpoint that the function ``fit`` has written just before ``on_advance_end``.
 
     The first ``advance`` trains on no batch, and only restores the saved metrics and loop flags.
     """
@@ -165,8 +181,7 @@ def second_half_first(trainer: Any, saved: Mapping[str, Any]) -> Iterator[None]:
             until_first.close()
             # While these say that it restarts, Lightning leaves out a step of ReduceLROnPlateau.
             trainer.fit_loop._restarting, loop.val_loop.restarting = saved["restarting"], False
-            trainer.should_stop = saved["should_stop"]
-            restore_metrics(trainer, saved["metrics"][trainer.global_rank % len(saved["metrics"])])
+            restore_loop(trainer, saved)
             # In what it takes for the first batch of an epoch, Lightning would set the sums to zero.
             trainer._logger_connector._first_loop_iter = False
 
@@ -178,6 +193,12 @@ def second_half_first(trainer: Any, saved: Mapping[str, Any]) -> Iterator[None]:
                 # Otherwise the loop would not begin, and the last validation would be left out.
                 until_first.enter_context(replaced(loop, max_steps=loop.max_steps + 1))
         yield
+
+
+def restore_loop(trainer: Any, saved: Mapping[str, Any]) -> None:
+    """Restores the metrics and the request to stop, which ``fit`` adds to Lightning's checkpoints."""
+    trainer.should_stop = saved["should_stop"]
+    restore_metrics(trainer, saved["metrics"][trainer.global_rank % len(saved["metrics"])])
 
 
 # --- where the loop is -------------------------------------------------------------------------------------
@@ -237,19 +258,6 @@ def set_trained_batches(trainer: Any, in_epoch: int) -> None:
 def next_batch_index(trainer: Any) -> int:
     """The ``batch_idx`` of the batch that is about to be loaded."""
     return int(trainer.fit_loop.epoch_loop.batch_progress.current.ready)
-
-
-def leave_finished_epoch(trainer: Any) -> None:
-    """Starts the next epoch normally if a callback wrote the loaded checkpoint after an epoch's last batch.
-
-    Lightning would otherwise resume as if mid-epoch, and skip ``on_train_epoch_start``.
-    """
-    loop = trainer.fit_loop.epoch_loop
-    if loop.restarted_on_train_batch_end and loop.batch_progress.is_last_batch:
-        trainer.fit_loop.reset_restart_stage()
-        loop.restarting = False
-        # What Lightning does when it restarts: the checkpoint was written before this batch was counted.
-        loop._batches_that_stepped += 1
 
 
 def holders_of(trainer: Any) -> dict[str, Holder]:

@@ -15,11 +15,10 @@ import sys
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from torch.utils.data import DataLoader, Dataset
 
-from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, major_minor, refuse, suspect_untested
 from seamark._auto.adapters.attributes import SCALARS, Holder
 from seamark._auto.adapters.trainings import RecordedTraining
@@ -71,15 +70,16 @@ def _resuming(trainer: Any) -> Iterator[None]:
     def setup_environment(original: Callable[[], None]) -> None:
         # Only now are there a process group and the module's own callbacks.
         original()
-        if _has_callback(trainer, "SeamarkCallback"):
-            found_trainings.note_found()
+        of_fit = [callback for callback in trainer.callbacks if _is_a(callback, "SeamarkCallback")]
+        if of_fit:
+            stack.enter_context(of_fit[0]._protecting(trainer))
         elif is_on() or _has_callback(trainer, "AutoResume"):
             with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
                 refuse(why_not(trainer))
                 adapter = hooks.enter_context(
                     TrainerAdapter(_root_of(trainer), _directory_of_command(), trainer=trainer)
                 )
-                hooks.enter_context(AsWithoutSeamark(trainer, adapter).attached())
+                hooks.enter_context(FitLoop(trainer, adapter).attached())
 
     with contextlib.ExitStack() as stack:
         if not _fitting:
@@ -93,7 +93,7 @@ def _resuming(trainer: Any) -> Iterator[None]:
 def _root_of(trainer: Any) -> str:
     """Returns the directory under which the trainer's state is saved, normally ``default_root_dir``.
 
-    Releases up to 0.4.0 used the working directory if ``default_root_dir`` was a URL.
+    If that is a URL, a state that an earlier job has saved in the working directory comes first.
     """
     root, local = str(trainer.default_root_dir), os.getcwd()
     if not is_url(root):
@@ -130,7 +130,7 @@ def why_not(trainer: Any) -> str:
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
-def with_own_loading(trainer: Any) -> list[str]:
+def _with_own_loading(trainer: Any) -> list[str]:
     """Returns the class names of the module and callbacks that define their own ``on_load_checkpoint``.
 
     That hook is not called when a snapshot is restored.
@@ -160,18 +160,28 @@ def _has_hook(thing: object, hook: str, *, inherited: bool = True) -> bool:
 
 
 class FitLoop:
-    """Takes and restores snapshots during one ``trainer.fit`` call. Subclasses restore the data position.
+    """Takes and restores snapshots during one ``trainer.fit`` call.
+
+    Batches, RNG state and files match those of an uninterrupted run.
 
     Args:
         trainer: the trainer, with its module and process group set up, which is about to fit.
         adapter: has the state and the lifecycle.
+
+    Attributes:
+        is_on: whether the training has begun with snapshots.
     """
 
     def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
         self._trainer, self._adapter = trainer, adapter
         self._lifecycle = adapter.lifecycle
         self._progress, self._loaders = inside.Progress(trainer), Loaders(trainer)
-        self._has_state, self._is_on = adapter.run.has_state(), False
+        self._has_state = adapter.run.has_state()
+        self.is_on = False
+        self._files = Files(trainer, adapter, continues=self._has_state or adapter.has_begun)
+        self._batches: Iterator[Any] | None = None
+        self._first_index = 0
+        """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
         self._saved: Mapping[str, Any] | None = None
         """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
         self._epoch_begin: dict[str, Any] = {}
@@ -186,7 +196,7 @@ class FitLoop:
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
-        """Installs the snapshot hooks in the trainer while the context is active."""
+        """Installs the snapshot, log and checkpoint hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
         self._fetcher = _Fetcher(self._next_batch)
         if inside.lacks_slurm_requeue(trainer):
@@ -197,10 +207,12 @@ class FitLoop:
         with (
             wrapped(fit_loop, on_run_start=self._start, on_advance_start=self._start_epoch, on_run_end=self._end),
             wrapped(fit_loop.epoch_loop, advance=self._advance),
-            wrapped(trainer.strategy, validation_step=self._validate),
+            wrapped(trainer.strategy, validation_step=self._validate, save_checkpoint=self._save),
             wrapped(trainer, save_checkpoint=self._check_and_save),
             inside.without_sigterm_handler(trainer),
             self._loaders.watched(),
+            self._files.watched(has_state=self._has_state),
+            inside.choosing_checkpoint(trainer, self._choose),
         ):
             try:
                 yield
@@ -211,9 +223,17 @@ class FitLoop:
                 for callback in trainer.checkpoint_callbacks if self._adapter.run.is_refused else ():
                     callback.on_exception = lambda *_: None
 
-    def _next_batch(self) -> Any:
-        """Returns the next batch, after loading any pending state and taking a snapshot if one is due."""
-        raise NotImplementedError
+    def _choose(self, given: Any) -> Any:
+        first = self._files.first_checkpoint(given)
+        self._left_out = given if self._has_state else None
+        run = current_run()
+        if run and self._left_out:
+            run.before_read(spelled(os.fspath(given)))
+        return None if self._has_state else first
+
+    def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
+        with self._lifecycle.run.call.saving():
+            save(*arguments, **named)
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -224,26 +244,46 @@ class FitLoop:
         except Unsupported as reason:
             self._lifecycle.give_up(str(reason))
 
-    def _begin(self, name: str = "") -> None:
+    def _begin(self) -> None:
         trainer, adapter = self._trainer, self._adapter
+        suspect_untested(self._untested())
+        if inside.saves_in_background(trainer) and own_rank() == 0:
+            # No verdict covers files.
+            tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
         with refused_together():
             automatic = trainer.lightning_module.automatic_optimization
             # With manual optimization, global_step counts the step of each optimizer.
             step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
             objects, holders = self._objects(), self._holders()
-        adapter.begin(name, step, objects, holders, self._beside, loader=trainer.train_dataloader)
+        adapter.begin(self._name(), step, objects, holders, self._beside, loader=trainer.train_dataloader)
         if self._left_out and adapter.saved is None:
-            cure = f"remove {adapter.directory}" if adapter.directory else "start the job again"
             with explained():
-                raise RunRefused(f"the saved state can't be read: to continue from {self._left_out}, {cure}")
-        self._is_on, self._saved = True, adapter.saved
+                raise RunRefused(
+                    f"the saved state can't be read: to continue from {self._left_out}, remove {adapter.directory}"
+                )
+        self.is_on, self._saved = True, adapter.saved
         self._stepped = [*trainer.optimizers, *map(_SCHEDULER, trainer.lr_scheduler_configs)]
         self._first_hyperparameters = self._hyperparameters()
-        if self._saved is not None and adapter.has_ended:
-            self._load(is_last=True)
+        self._files.write()
+        if self._saved is not None and (adapter.has_ended or adapter.is_between_epochs):
+            self._load_final_state(self._saved)
+
+    def _load_final_state(self, saved: Mapping[str, Any]) -> None:
+        """Loads the state after the last step of this run, or of its parent, whose next epoch then follows."""
+        adapter = self._adapter
+        if adapter.is_between_epochs:
+            self._loaders.make_again(saved["loaders"])
+        self._load(is_last=True)
+        # A later training may go on with the same loader.
+        self._loaders.load_generators(saved["loaders"])
+        # The code after the training logs its rows again, but a later training may have rows in the same table.
+        is_last = isinstance(adapter.recorded, RecordedTraining) and adapter.recorded.is_last_saved
+        if adapter.is_between_epochs or is_last:
+            self._files.load(saved["files"])
 
     def _start_epoch(self, start: Callable[[], None]) -> None:
         trainer, saved = self._trainer, self._saved
+        self._batches = None
         if self._adapter.has_ended:
             raise StopIteration
         if saved is None:
@@ -267,7 +307,7 @@ class FitLoop:
             start()
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
-        if not self._is_on:
+        if not self.is_on:
             advance(fetcher)
             return
         trainer = self._trainer
@@ -280,6 +320,36 @@ class FitLoop:
         else:
             self._lifecycle.run.call.ping()
 
+    def skip_batches(self, count: int) -> None:
+        """Loads and discards the first batches of the epoch, so that snapshots count them as completed."""
+        self._first_index = 0
+        self._batches = self._adapter.epoch(self._loaders.of_epoch(None), self._trainer.current_epoch)
+        for _ in range(count):
+            next(self._batches)
+
+    def _next_batch(self) -> Any:
+        """Returns the next batch, after loading any pending state and taking a snapshot if one is due."""
+        trainer, adapter, saved = self._trainer, self._adapter, self._saved
+        if self._batches is None and saved is None:
+            self._first_index = inside.next_batch_index(trainer)
+            self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
+        elif saved is not None:
+            self._first_index = rescaled(saved["first_index"], saved["batch size"], self._batch_size())
+            self._batches = adapter.epoch(self._loaders.of_epoch(saved["loaders"]), trainer.current_epoch)
+            # With another number of ranks or another batch size, this is not the saved count.
+            done = self._first_index + adapter.passed_batches
+            self._load(is_last=True)
+            self._loaders.load_generators(saved["loaders"])
+            self._files.load(saved["files"])
+            if done != inside.next_batch_index(trainer):
+                inside.set_trained_batches(trainer, done)
+        assert self._batches is not None
+        batch = next(self._batches)
+        if saved is not None:
+            inside.set_fetched(trainer, inside.next_batch_index(trainer) + 1)
+        self._before_step()
+        return batch
+
     def _before_step(self) -> None:
         trainer = self._trainer
         self._step_at_fetch = trainer.global_step
@@ -290,7 +360,7 @@ class FitLoop:
         self._lifecycle.step_begins()
 
     def _validate(self, validation_step: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        if self._is_on:
+        if self.is_on:
             self._lifecycle.run.call.ping()
         return validation_step(*arguments, **named)
 
@@ -315,8 +385,8 @@ class FitLoop:
         self._adapter.load(is_last=is_last)
         self._progress.load(self._saved["progress"])
         values, recorded = self._saved["hyperparameters"], self._adapter.recorded
-        if recorded and recorded.is_edited:
-            before, now = self._saved.get("first hyperparameters", values), self._first_hyperparameters
+        if recorded.is_edited:
+            before, now = self._saved["first hyperparameters"], self._first_hyperparameters
             values = {name: value for name, value in values.items() if before.get(name) == now.get(name)}
         self._trainer.lightning_module.hparams.update(values)
         for callback, directory in directories if self._adapter.run.is_of_parent else ():
@@ -331,7 +401,13 @@ class FitLoop:
             "loaders": self._loaders.packed(has_ended=self._adapter.has_ended),
             "hyperparameters": self._hyperparameters(),
             "first hyperparameters": self._first_hyperparameters,
+            "files": self._files.packed(),
+            "first_index": self._first_index,
+            "batch size": self._batch_size(),
         }
+
+    def _batch_size(self) -> int | None:
+        return batch_size_of(self._trainer.train_dataloader)
 
     def _hyperparameters(self) -> dict[str, Any]:
         settings = self._trainer.lightning_module.hparams.items()
@@ -365,7 +441,7 @@ class FitLoop:
         SUSPECTS.add_lost(saved["lost"], reason)
 
     def _callbacks(self) -> list[Any]:
-        return [c for c in self._trainer.callbacks if not _is_a(c, *ONLY_SHOW, "AutoResume", "SeamarkCallback")]
+        return [c for c in self._trainer.callbacks if not _is_a(c, *ONLY_SHOW, "AutoResume")]
 
     def _holders(self) -> dict[str, Holder]:
         trainer, holders = self._trainer, inside.holders_of(self._trainer)
@@ -383,6 +459,20 @@ class FitLoop:
             is_loaded = trainer.ckpt_path and any(_has_hook(thing, hook) for hook in hooks)
             holders[name] = Holder(thing, list(attributes) if is_loaded else ("dirpath",), never)
         return holders
+
+    def _name(self) -> str:
+        trainer, version = self._trainer, inside.package_of(self._trainer).__version__
+        return f"{type(trainer).__name__} (Lightning {version}, {type(trainer.strategy).__name__})"
+
+    def _untested(self) -> dict[str, object]:
+        trainer = self._trainer
+        strategy, precision = type(trainer.strategy).__name__, type(trainer.precision_plugin).__name__
+        return {
+            "this version of Lightning": major_minor(inside.package_of(trainer).__version__) > NEWEST,
+            strategy: strategy not in STRATEGIES,
+            precision: precision not in PRECISIONS,
+            "an on_load_checkpoint that does more than set attributes": _with_own_loading(trainer),
+        }
 
 
 def _by_class(things: list[Any]) -> dict[str, Any]:
@@ -406,147 +496,3 @@ class _Fetcher:
 
     def __next__(self) -> tuple[Any, int, int]:
         return self._next_batch(), 0, 0
-
-
-class AsWithoutSeamark(FitLoop):
-    """The `FitLoop` for unchanged scripts. Batches, RNG state and files match those of an uninterrupted run."""
-
-    def __init__(self, trainer: Any, adapter: TrainerAdapter) -> None:
-        super().__init__(trainer, adapter)
-        self._files = Files(trainer, adapter, continues=self._has_state or adapter.has_begun)
-        self._batches: Iterator[Any] | None = None
-        self._first_index = 0
-        """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
-
-    @contextlib.contextmanager
-    def attached(self) -> Iterator[None]:
-        """Installs the snapshot, log and checkpoint hooks in the trainer while the context is active."""
-        trainer = self._trainer
-        with (
-            super().attached(),
-            self._files.watched(has_state=self._has_state),
-            inside.choosing_checkpoint(trainer, self._choose),
-            wrapped(trainer.strategy, save_checkpoint=self._save),
-        ):
-            yield
-
-    def _choose(self, given: Any) -> Any:
-        first = self._files.first_checkpoint(given)
-        self._left_out = given if self._has_state else None
-        run = current_run()
-        if run and self._left_out:
-            run.before_read(spelled(os.fspath(given)))
-        return None if self._has_state else first
-
-    def _save(self, save: Callable[..., None], *arguments: Any, **named: Any) -> None:
-        with self._lifecycle.run.call.saving():
-            save(*arguments, **named)
-
-    def _begin(self, name: str = "") -> None:
-        suspect_untested(self._untested())
-        if inside.saves_in_background(self._trainer) and own_rank() == 0:
-            # No verdict covers files.
-            tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
-        super()._begin(self._name())
-        self._files.write()
-        if self._adapter.has_ended and self._adapter.saved:
-            # A later training may go on with the same loader.
-            self._loaders.load_generators(self._adapter.saved["loaders"])
-            recorded = self._adapter.recorded
-            # The code after the training logs its rows again, but a later training may have rows in the same table.
-            if isinstance(recorded, RecordedTraining) and recorded.is_last_saved:
-                self._files.load(self._adapter.saved["files"])
-        if (saved := self._saved) is not None and self._adapter.is_between_epochs:
-            self._loaders.make_again(saved["loaders"])
-            self._load(is_last=True)
-            self._loaders.load_generators(saved["loaders"])
-            self._files.load(saved["files"])
-
-    def _start_epoch(self, start: Callable[[], None]) -> None:
-        self._batches = None
-        super()._start_epoch(start)
-
-    def _next_batch(self) -> Any:
-        trainer, adapter, saved = self._trainer, self._adapter, self._saved
-        if self._batches is None and saved is None:
-            self._first_index = inside.next_batch_index(trainer)
-            self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
-        elif saved is not None:
-            self._first_index = rescaled(saved["first_index"], saved.get("batch size"), self._batch_size())
-            self._batches = adapter.epoch(self._loaders.of_epoch(saved["loaders"]), trainer.current_epoch)
-            # With another number of ranks or another batch size, this is not the saved count.
-            done = self._first_index + adapter.passed_batches
-            self._load(is_last=True)
-            self._loaders.load_generators(saved["loaders"])
-            self._files.load(saved["files"])
-            if done != inside.next_batch_index(trainer):
-                inside.set_trained_batches(trainer, done)
-        assert self._batches is not None
-        batch = next(self._batches)
-        if saved is not None:
-            inside.set_fetched(trainer, inside.next_batch_index(trainer) + 1)
-        self._before_step()
-        return batch
-
-    def _beside(self) -> dict[str, Any]:
-        own = {"files": self._files.packed(), "first_index": self._first_index, "batch size": self._batch_size()}
-        return super()._beside() | own
-
-    def _batch_size(self) -> int | None:
-        return batch_size_of(self._trainer.train_dataloader)
-
-    def _name(self) -> str:
-        trainer, version = self._trainer, inside.package_of(self._trainer).__version__
-        return f"{type(trainer).__name__} (Lightning {version}, {type(trainer.strategy).__name__})"
-
-    def _untested(self) -> dict[str, object]:
-        trainer = self._trainer
-        strategy, precision = type(trainer.strategy).__name__, type(trainer.precision_plugin).__name__
-        return {
-            "this version of Lightning": major_minor(inside.package_of(trainer).__version__) > NEWEST,
-            strategy: strategy not in STRATEGIES,
-            precision: precision not in PRECISIONS,
-            "an on_load_checkpoint that does more than set attributes": with_own_loading(trainer),
-        }
-
-
-class Seeded(Protocol):
-    """The interface of the callback that Seamark's ``fit`` adds, which derives the sample order from a seed."""
-
-    def position(self, trainer: Any) -> Any:
-        """Returns the data position as plain data for a snapshot. Called before the next batch is loaded."""
-
-    def go_to(self, trainer: Any, position: Any, taken: int) -> None:
-        """Skips the first ``taken`` batches of the epoch that has just started."""
-
-    def allows_snapshots(self) -> bool:
-        """Whether a new process that loads no checkpoint would have the same seed."""
-
-
-class WithSeeds(FitLoop):
-    """The `FitLoop` for Seamark's ``fit``, in which a `Seeded` callback restores the data position."""
-
-    def __init__(self, trainer: Any, adapter: TrainerAdapter, seeded: Seeded, left_out: Any) -> None:
-        super().__init__(trainer, adapter)
-        self._seeded, self._left_out = seeded, left_out
-
-    def _start(self, on_train_start: Callable[[], None]) -> None:
-        on_train_start()
-        # The checkpoints of fit are there in any case.
-        with contextlib.suppress(Unsupported):
-            if self._seeded.allows_snapshots():
-                self._begin()
-
-    def _next_batch(self) -> Any:
-        trainer, saved = self._trainer, self._saved
-        if saved is not None:
-            self._progress.load(saved["progress"])
-            self._seeded.go_to(trainer, saved["position"], inside.next_batch_index(trainer))
-            self._load(is_last=True)
-            inside.set_fetched(trainer, inside.next_batch_index(trainer))
-        if not inside.fetcher_of(trainer).done:
-            self._before_step()
-        return next(inside.fetcher_of(trainer))[0]
-
-    def _beside(self) -> dict[str, Any]:
-        return super()._beside() | {"position": self._seeded.position(self._trainer)}

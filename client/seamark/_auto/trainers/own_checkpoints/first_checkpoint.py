@@ -9,20 +9,11 @@ an error.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
-
-from seamark._base.environment import GENERATION
-from seamark.inprocess.call_wrapper import CallWrapper
 
 NOTE = "began-with.txt"
 REFUSED = "refused.txt"
 """A marker file for a rejected checkpoint. It stays until the next job, so that each restart fails the same way."""
-
-
-def has_restarted(call: CallWrapper) -> bool:
-    """Whether this job has restarted, either in process or with new processes."""
-    return call.state.restarts > 0 or os.environ.get(GENERATION, "0") != "0"
 
 
 def check_first_checkpoint(

@@ -101,7 +101,7 @@ class TitanLoop:
     def _begin(self, load: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
         parts, adapter = self._parts, self._adapter
         # A fault may have torn the newest checkpoint, and that of the last step has only the model.
-        has_snapshot = adapter.run.prefers_snapshot()
+        has_snapshot = adapter.run.has_snapshot_in_memory
         is_loaded = not has_snapshot and load(*arguments, **named)
         try:
             with refused_together():

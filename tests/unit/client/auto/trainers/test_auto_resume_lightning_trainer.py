@@ -37,7 +37,7 @@ from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._state.loaders import batches
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.stops import preemption
-from seamark.integrations.lightning import AutoResume, fit
+from seamark.integrations.lightning import AutoResume
 from support import one_rank
 from support.one_rank import Unsaved
 from support.proofs import cases, size
@@ -593,39 +593,6 @@ def test_a_release_without_a_private_name_is_left_alone(monkeypatch, caplog):
     monkeypatch.setattr(lightning_loop, "NEEDED", ("fit_loop._renamed",))
     compare(script_with(max_epochs=1))
     assert ["has no fit_loop._renamed" in note for note in notes(caplog)] == [True]
-
-
-@pytest.mark.parametrize(
-    ("setup", "every"), [("generator", 3), *size([], [("by steps", 100), ("stream", 100), ("manual", 3)])]
-)
-def test_fit_repeats_at_most_one_step(setup, every, monkeypatch):
-    options = dict(SETUPS[setup])
-    model, data = options.pop("model", Model), options.pop("data", shuffled)
-
-    @seamark.unwrapped
-    def main(faults, has_memory, call: seamark.CallWrapper):
-        with monkeypatch.context() as patch:
-            if not has_memory:
-                patch.delenv(seamark._base.environment.MEMORY_FD)
-            lightning.seed_everything(0, verbose=False)
-            fit(trainer := made(faults, **options), call, model(), *data(), every=every)
-        new_process()
-        return outcome(trainer, files=False) | {"loop": trainer.global_step, "random": None}
-
-    assert compare(lambda faults, *resume: main(faults, bool(resume)), *SOME) <= 2
-
-
-def test_fit_validates_after_a_checkpoint_of_the_last_step(monkeypatch):
-    monkeypatch.delenv(seamark._base.environment.MEMORY_FD)
-
-    @seamark.unwrapped
-    def main(faults, call: seamark.CallWrapper):
-        lightning.seed_everything(0, verbose=False)
-        fit(trainer := made(faults, max_steps=4), call, Model(), *shuffled(), every=4)
-        new_process()
-        return trainer.global_step, trainer.callback_metrics["val"].item()
-
-    assert compare(lambda faults, *_: main(faults), ("on_validation_batch_end", 4)) == 0
 
 
 def train_with_nan(times, *callbacks, skips=False):
