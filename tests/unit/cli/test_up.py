@@ -14,7 +14,8 @@ from seamarkd.remote.errors import CommandError
 
 
 def status(*nodes: str) -> CoordinatorStatus:
-    return CoordinatorStatus(0, 1, "seamark", 1, 60.0, "", [NodeStatus(node, 4, 0) for node in nodes], [], {})
+    here = [NodeStatus(node, 4, 0, host="127.0.0.1") for node in nodes]
+    return CoordinatorStatus(0, 1, "seamark", 1, 60.0, "", here, [], {})
 
 
 @pytest.mark.parametrize(
