@@ -31,8 +31,7 @@ UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 class Finished(NamedTuple):
     """How many steps a rank has finished, and when by the host's monotonic clock.
 
-    Each step writes the two mapped numbers of the rank's area `FINISHED`. A step with duties also writes the area's
-    header, which is all that release 0.6.0 writes and reads.
+    Each step writes them as the two mapped numbers of the rank's area `FINISHED`.
     """
 
     steps: int = 0
@@ -40,22 +39,14 @@ class Finished(NamedTuple):
 
     @classmethod
     def read(cls, area: Area) -> Finished:
-        """Returns the later one of an area's numbers and its header."""
+        """Returns the numbers in a rank's area."""
         steps, at = area.read_numbers()
-        header = area.read_header().split()
-        if header and float(header[1]) > at:
-            return cls(int(header[0]), float(header[1]))
         return cls(int(steps), at or None)
 
     @classmethod
     def of_host(cls, memory: HostMemory) -> list[Finished]:
         """Returns what each rank of this host has finished."""
         return [cls.read(area) for area in memory.areas(FINISHED).values()]
-
-    def write_header(self, area: Area) -> None:
-        """Stores this as the header of ``area``, unless the memory is full."""
-        with contextlib.suppress(OSError):
-            area.write_header(b"%d %f" % (self.steps, self.at or 0.0))
 
 
 class SaveOrder(NamedTuple):

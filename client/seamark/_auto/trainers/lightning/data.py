@@ -3,8 +3,7 @@
 Lightning resumes mid-epoch only with stateful loaders, and does not preserve the shuffle order. It also fetches the
 first batches before it sets the epoch on the samplers.
 
-`Loaders` reproduces the order that the script has without Seamark. The functions below it serve Seamark's ``fit``,
-which derives the order from a seed.
+`Loaders` reproduces the order that the script has without Seamark.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from seamark._auto.trainers.lightning.loop import (
 from seamark._base.patching import replaced, wrapped
 from seamark._state.loaders import resting
 from seamark._state.loaders.wrappers import PassingOn
-from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._torch.data_loader import persistent_iterator
 
 
@@ -183,72 +182,6 @@ class EpochLoader(PassingOn):
         """See `PassingOn`. Without a length, the fetcher loads one batch ahead."""
         is_direct = self.stands_for is not None and self._fetcher.length is not None
         return iterator_inside(self._fetcher) if is_direct else None
-
-
-# --- with seeds --------------------------------------------------------------------------------------------
-
-
-def set_order(trainer: Any, seed: int) -> bool:
-    """Set the order of samples for the present epoch. Returns whether a loader shuffles with a generator."""
-    found = False
-    for loader in fetcher_of(trainer).combined_loader.flattened:
-        for part in _samplers(loader):
-            if hasattr(part, "set_epoch"):
-                part.set_epoch(trainer.current_epoch)
-            generator = getattr(part, "generator", None)
-            if isinstance(generator, torch.Generator):
-                # Not mixed with the rank: all ranks divide the same order.
-                generator.manual_seed(mixed_seed(seed, trainer.current_epoch, 0))
-                found = True
-    return found
-
-
-def has_random_order(trainer: Any) -> bool:
-    """Whether a sampler takes its order from a generator, its own or the global one."""
-    loaders = fetcher_of(trainer).combined_loader.flattened
-    return any(part is not loader and hasattr(part, "generator") for loader in loaders for part in _samplers(loader))
-
-
-def states_of_loaders(trainer: Any) -> list[Mapping[str, Any]]:
-    """Returns the loaders' state dicts after the last batch, or an empty list if they could not resume there."""
-    fetcher = fetcher_of(trainer)
-    loaders = [] if fetcher.length is None else fetcher.combined_loader.flattened
-    return [loader.state_dict() for loader in loaders if hasattr(loader, "state_dict")]
-
-
-def go_to(trainer: Any, taken: int, states: list[Mapping[str, Any]], before_loading: Callable[[int], None]) -> None:
-    """Skips the completed batches of the epoch that has just started.
-
-    Args:
-        trainer: the trainer, which is about to train.
-        taken: the number of batches of this epoch that were already trained on.
-        states: the loaders' state dicts after those batches. Unless every loader has one, the batches are loaded again
-            and discarded.
-        before_loading: called before a batch is loaded, with the number of batches taken so far, unless that is 0.
-    """
-    fetcher = fetcher_of(trainer)
-    loaders = fetcher.combined_loader.flattened
-    left_out = taken
-    if left_out and len(states) == len(loaders):
-        for loader, state in zip(loaders, states, strict=True):
-            loader.load_state_dict(state)
-        left_out = 0
-        iter(fetcher)
-    for number in range(left_out):
-        if number:
-            before_loading(number)
-        next(fetcher)
-    if taken:
-        fetcher.iterator = _after(lambda: before_loading(taken), fetcher.iterator)
-    # The loop adds the batches that were trained on.
-    fetcher.fetched = 0
-
-
-def _after(first: Callable[[], None], batches: Iterator[Any]) -> Iterator[Any]:
-    """Yields ``batches``, calling ``first`` only just before the first one, as Lightning may use the RNGs earlier."""
-    first()
-    while (batch := next(batches, None)) is not None:
-        yield batch
 
 
 def generators_of(trainer: Any) -> list[torch.Generator]:
