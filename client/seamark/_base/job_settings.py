@@ -83,12 +83,8 @@ CALM_VOTE_EVERY = _declare(
 PLAIN_CHECKPOINTS: JobSetting[bool | None] = _declare(
     "SEAMARK_PLAIN_CHECKPOINTS", Switch(), None,
     "Has one rank write each model shard of a checkpoint, as a file that `torch.load` reads. If off, all ranks divide "
-    "the writing of a large state.",
+    "the writing of a large state. In a directory, it also replaces the emergency checkpoint with a plain one.",
     "train/snapshots.md#the-disk", "on for `track` in a directory")
-PLAIN_SAVE_AT_SIGTERM = _declare(
-    "SEAMARK_PLAIN_SAVE_AT_SIGTERM", Switch(), False,
-    "SIGTERM leaves an ordinary checkpoint in a directory, and not an emergency checkpoint, even for a large state.",
-    "train/preemption.md#the-emergency-checkpoint")
 SAVE_TIMEOUT = _declare(
     "SEAMARK_SAVE_TIMEOUT", Duration(unlimited=DAY, longest=DAY), 30.0,
     "The time that a job has to save when it is stopped. `none` is the maximum, a day.",

@@ -1,8 +1,9 @@
-"""The names that programs may import. A release adds to them, and never removes one."""
+"""The names that programs may import. A release removes one only with an upgrade step in the changelog."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import zipfile
@@ -56,6 +57,8 @@ PUBLIC = {
     ),
     "seamarkd.lighthouse": "Served serve",
 }
+REMOVED = re.compile(r"seamark\.live\.live\.Live\.(close_loaders|report|update)\b|[\w.]+\.SeamarkCallback\.")
+"""The members of the last release that may be gone. The changelog has their upgrade steps."""
 CHECK = """
 import importlib
 for name, pinned in {public}.items():
@@ -81,12 +84,13 @@ def surface(**variables: str) -> set[str]:
 
 
 def test_all_members_arguments_commands_and_flags_of_the_last_release_are_kept(tmp_path: Path) -> None:
-    with zipfile.ZipFile(released_wheel("0.6.0")) as wheel:
+    with zipfile.ZipFile(released_wheel("0.7.0")) as wheel:
         wheel.extractall(tmp_path)
     released, today = surface(PYTHONPATH=str(tmp_path)), surface()
     assert {"seamark.track takes save_every", "seamark.Tracked.epochs", "seamark run --auto-resume"} <= released
     released.remove(f"imported from {tmp_path}")
-    assert sorted(line for line in released - today if " needs " not in line) == []
+    lost = [line for line in released - today if " needs " not in line and not REMOVED.match(line)]
+    assert sorted(lost) == []
     assert sorted(line for line in today - released if " needs " in line and line.split()[0] in released) == []
 
 

@@ -52,3 +52,11 @@ def test_no_two_classes_of_the_client_share_a_name() -> None:
     names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
     # Earlier releases have made these public in two modules.
     assert {name for name, count in names.items() if count > 1} == {"AutoResume", "Manager", "Note", "SeamarkCallback"}
+
+
+def test_only_the_migrations_name_a_release_of_seamark() -> None:
+    # These name the release of Seamark itself, of torchft, or of torchtitan.
+    exempt = ("_protocol/releases.py", "torchft/__init__.py", "torchtitan/parts.py")
+    sources = [path for path in SOURCES if "migrations" not in str(path.relative_to(ROOT))]
+    naming = [path for path in sources if re.search(r"(?<![\d.])0\.[1-9]\d*\.0(?![\d.]\d)", path.read_text())]
+    assert [str(path) for path in naming if not str(path).endswith(exempt)] == []

@@ -40,7 +40,7 @@ class KeeperConnection:
     """
 
     superseded = False
-    """Whether a newer agent has taken over the fork server."""
+    """Whether a later agent has taken over the fork server."""
     crashed = False
     """Whether the fork server ends because of an unexpected exception."""
 
