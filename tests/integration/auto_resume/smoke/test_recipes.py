@@ -41,7 +41,8 @@ def without_daemons(tmp_path_factory):
 
 @pytest.mark.parametrize("seed", [103, 139])
 def test_a_fixed_seed(cluster, tmp_path, seed):
-    recipe = recipe_of(seed, trainer="no", rollback="short", device="cpu")
+    # A fork server would import torch again after each restart, so only test_found_seeds.py has one.
+    recipe = recipe_of(seed, trainer="no", rollback="short", device="cpu", start_method="fork")
     assert try_recipe(cluster, tmp_path, recipe, seed) == Verdict()
 
 
