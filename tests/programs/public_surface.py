@@ -27,7 +27,7 @@ def print_function(name, function):
         print(name, "takes", parameter.name)
         if parameter.kind is not parameter.KEYWORD_ONLY:
             print(name, "takes", parameter.name, "at", position)
-        if parameter.default is parameter.empty:
+        if parameter.default is parameter.empty and parameter.name != "self":
             print(name, "needs", parameter.name)
 
 

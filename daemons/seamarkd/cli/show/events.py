@@ -76,7 +76,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
         offset = feed.clock_offset()
         if offset is None and since is not None:
             raise click.UsageError(
-                "--since needs the clock of the lighthouse, which does not answer: run this on its host"
+                "--since needs the clock of the lighthouse, which is silent: run this on its host"
             )
         not_before = time.time() - offset - since if since is not None and offset is not None else None
         reader = EventReader(feed.snapshot)
