@@ -77,7 +77,7 @@ class Cluster:
         self.call(str(ROOT / "scripts/cluster-down.sh"), *options, str(self.home / "hostfile"))
 
     def submit(self, stack: ExitStack, name: str) -> None:
-        options = ["--name", name, "--nnodes", "2", "--max-restarts", "0", "--log-dir", str(self.home / name / "logs")]
+        options = ["--name", name, "--nnodes", "2", "--log-dir", str(self.home / name / "logs")]
         options += ["--auto-resume", "--checkpoint-dir", str(self.home / name / "saved")]
         command = shlex.join(["exec", "seamark", "run", *options, str(SCRIPT), str(self.home / "hurry")])
         with (self.home / f"{name}.out").open("w") as output:
@@ -96,8 +96,8 @@ class Cluster:
     def log(self, program: str, host: int = 0) -> str:
         return (self.home / "hosts" / self.hosts[host] / f"state/seamark/log/{program}.log").read_text()
 
-    def finish(self, weights: str) -> None:
-        """Brings the new release up. Both jobs make each step once, and the running one restarts once."""
+    def finish(self, weights: str) -> dict[str, dict[str, Any]]:
+        """Brings the new release up, and checks that both jobs make each step once. Returns their last statuses."""
         (self.home / "hurry").touch()
         self.up()
         for name in JOBS:
@@ -106,9 +106,13 @@ class Cluster:
             assert weights_in(output) == [weights]
             assert sorted(map(int, re.findall(r"made step (\d+)", output))) == list(range(400))
         jobs = self.jobs()
-        assert [jobs[name]["generation"] for name in JOBS] == [1, 0]
-        assert [jobs[name]["process_restarts"] for name in JOBS] == [0, 0]
         self.down()
+        return jobs
+
+
+def check_one_planned_restart(jobs: dict[str, dict[str, Any]]) -> None:
+    assert [jobs[name]["generation"] for name in JOBS] == [1, 0]
+    assert [jobs[name]["process_restarts"] for name in JOBS] == [0, 0], "no failure is charged"
 
 
 @contextmanager
@@ -137,7 +141,7 @@ def test_jobs_survive_if_the_cluster_goes_down_before_the_installation(
     with busy_cluster(home) as cluster:
         cluster.down("--keep-jobs")
         cluster.installation.install(wheel)
-        cluster.finish(torchruns_weights)
+        check_one_planned_restart(cluster.finish(torchruns_weights))
 
 
 def test_jobs_survive_if_the_installation_comes_first(home: Path, wheel: Path, torchruns_weights: str) -> None:
@@ -149,7 +153,7 @@ def test_jobs_survive_if_the_installation_comes_first(home: Path, wheel: Path, t
         cluster.down("--keep-jobs")
         stopped = re.findall(r"stopped: (\S+)", cluster.log("supervisord"))
         assert stopped == ["coordinator", "agent-0", "lighthouse"], "no job may be moved to the other host"
-        cluster.finish(torchruns_weights)
+        check_one_planned_restart(cluster.finish(torchruns_weights))
 
 
 def test_new_agents_let_the_ranks_of_the_last_release_save(home: Path, wheel: Path, torchruns_weights: str) -> None:
