@@ -263,7 +263,7 @@ REGISTERED = (
           "torch.nn.parallel.DistributedDataParallel._has_rebuilt_buckets", "_torch/ddp.py", When.SNAPSHOTS,
           "Find DDP wrappers and build their final buckets early, so that a restart reduces in the same order."),
     Patch("torch.nn.modules.module.register_module_forward_pre_hook", "_torch/work_counts.py", When.SNAPSHOTS,
-          "Tell an evaluation from a hang, only after a while without progress."),
+          "Tell an evaluation from a hang, only after a while without progress. `Wrapper` does this too."),
     Patch("tqdm.tqdm.iterable", "_auto/loops/level.py", When.RESUME,
           "Keep the original start of a `range` in a progress bar if the restarted script finds its own checkpoint."),
 )

@@ -68,6 +68,7 @@ OF_A_WORKER = {
     "SnapshotRequest",
     "Timeline",
     "WorkerHello",
+    "RankLaunched",
     "RankReport",
 }
 

@@ -29,6 +29,7 @@ from seamark._protocol.messages import (
     PrepareFailed,
     PrepareJob,
     QuorumAnswer,
+    RankLaunched,
     Recipient,
     Refused,
     ReportFailure,
@@ -62,6 +63,7 @@ from seamarkd.agent.rules.effects import (
     ToCoordinator,
     ToLighthouse,
     ToWorker,
+    WatchWorker,
 )
 from seamarkd.agent.rules.hang import Verdict
 from seamarkd.agent.rules.reports import RESEND_INTERVAL
@@ -877,3 +879,8 @@ def test_an_unwrapped_worker_that_exits_0_during_a_drain_has_not_completed() -> 
     bench.agent.node.drain("spot")
     (exited,) = to_coordinator(bench.exit(0), WorkerExited)
     assert (exited.completed, exited.drains) == (False, "spot")
+
+
+def test_a_launched_rank_is_watched_before_it_gets_its_answer() -> None:
+    effects = Bench().agent.from_worker(NOW, "route", RankLaunched("job", "job/0", "i0"))
+    assert effects == [WatchWorker("job", "i0"), ToWorker("route", Acknowledged(0))]

@@ -75,9 +75,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
         jobs = _jobs(coordinator, feed, job)
         offset = feed.clock_offset()
         if offset is None and since is not None:
-            raise click.UsageError(
-                "--since needs the clock of the lighthouse, which is silent: run this on its host"
-            )
+            raise click.UsageError("--since needs the clock of the lighthouse, which is silent: run this on its host")
         not_before = time.time() - offset - since if since is not None and offset is not None else None
         reader = EventReader(feed.snapshot)
         printer = Printer(as_json=as_json, offset=offset, not_before=not_before, time_of=reader.time_of)
