@@ -33,7 +33,7 @@ class Module(lightning.LightningModule):
         self.layer = torch.nn.Linear(1, 1)
 
     def training_step(self, batch):
-        note("fit", self.global_step, batch)
+        note("fit", self.global_step, batch + torch.rand(1))
         return self.layer(batch).square().mean()
 
     def configure_optimizers(self):
@@ -49,7 +49,7 @@ class Trainer(transformers.Trainer):
 @seamark.unwrapped
 def with_lightning(call: seamark.CallWrapper):
     lightning.seed_everything(7)
-    trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, default_root_dir=directory, enable_progress_bar=False)
+    trainer = lightning.Trainer(accelerator="cpu", max_epochs=3, default_root_dir=directory, enable_progress_bar=False)
     fit(trainer, call, Module(), DataLoader(SAMPLES, 2, shuffle=True), every=3)
 
 
@@ -58,7 +58,7 @@ def with_transformers(call: seamark.CallWrapper):
     arguments = transformers.TrainingArguments(
         f"{directory}/trainer",
         use_cpu=True,
-        num_train_epochs=2,
+        num_train_epochs=3,
         per_device_train_batch_size=2,
         save_steps=3,
         report_to="none",

@@ -127,3 +127,8 @@ class SeamarkCallback(AutoResume):
         """Applies the seed."""
         if self._fit:
             self._fit.seed_random_numbers()
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        """Lets a run that has begun with a seed for each batch keep those seeds."""
+        if self._fit:
+            self._fit.before_batch()

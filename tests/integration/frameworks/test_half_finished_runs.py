@@ -1,4 +1,4 @@
-"""A run that ``fit`` or ``train`` of release 0.7.0 has left in the middle of an epoch goes on with that epoch."""
+"""A run that ``fit`` or ``train`` of release 0.7.0 has left in the middle of an epoch ends as if it had not stopped."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def batches(home: Path, *arguments: str, **variables: str) -> list[list[object]]
     return [json.loads(line) for line in re.findall(r"BATCH (.*)", done.stdout)]
 
 
-def test_the_rest_of_the_epoch_has_the_remaining_samples(tmp_path: Path) -> None:
+def test_the_remaining_steps_have_the_same_samples_and_random_numbers(tmp_path: Path) -> None:
     with zipfile.ZipFile(released_wheel("0.7.0")) as wheel:
         wheel.extractall(tmp_path / "release")
     before = batches(tmp_path, "whole", "stopped:13", PYTHONPATH=str(tmp_path / "release"))
     assert (tmp_path / "stopped/seamark-checkpoints/step_00000012.ckpt").exists()
     remaining = [batch for directory, *batch in before if directory == "whole" and batch[1] >= 12]
-    assert len(remaining) == 8
+    assert len(remaining) == 24
     assert [batch for _, *batch in batches(tmp_path, "stopped")] == remaining

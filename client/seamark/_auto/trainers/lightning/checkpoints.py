@@ -55,6 +55,9 @@ class ContinuedFit:
         self._newest = of_rank(0, newest_of_lightning(self._adapter.checkpoints) if own_rank() == 0 else None)
         self._saved_step = int(self._newest.stem.removeprefix("step_")) if self._newest else 0
         self._step_before_batch = sys.maxsize
+        self._seed_note = f"seed of the batches {self._adapter.run.training.earlier_uses + 1}"
+        self._seed_of_batches: int | None = of_rank(0, self._adapter.recorded.notes.get(self._seed_note))
+        """The seed of a run that `migrations` continues; None for any other."""
         self._placeless = [each for each in trainer.checkpoint_callbacks if getattr(each, "dirpath", "") is None]
         """The ModelCheckpoints for which the script has named no directory."""
         self._notes: Mapping[str, Any] = {}
@@ -86,8 +89,14 @@ class ContinuedFit:
         """Seeds the RNGs with the given seed, or with 0 if the script has set none. Otherwise they stay as they are."""
         # By default torch chooses a seed of 64 bits.
         script_has_seed = "PL_GLOBAL_SEED" in os.environ or torch.initial_seed() < 2**32
-        if self._seed is not None or not script_has_seed:
-            set_random_numbers(self._seed or 0, -1, self._data_rank())
+        seed = self._seed if self._seed_of_batches is None else self._seed_of_batches
+        if seed is not None or not script_has_seed:
+            set_random_numbers(seed or 0, -1, self._data_rank())
+
+    def before_batch(self) -> None:
+        """Seeds the batch that is about to be trained on, if the run has begun with such seeds."""
+        if self._seed_of_batches is not None:
+            migrations.seed_batch(self._trainer, self._seed_of_batches, self._data_rank())
 
     def _data_rank(self) -> int:
         # The ranks of a tensor-parallel group have the same data, and must draw the same numbers.
@@ -105,8 +114,10 @@ class ContinuedFit:
         assert self._newest is not None
         self._notes = checkpoint.get(NOTES, {})
         self._loader_states = inside.states_in(checkpoint)
-        if self._seed is None:
-            self._seed = migrations.seed_of_order(self._notes)
+        self._seed_of_batches = migrations.seed_of_batches(self._notes)
+        if own_rank() == 0:
+            # A process that resumes from a snapshot reads no checkpoint.
+            self._adapter.recorded.note(self._seed_note, self._seed_of_batches)
         self.seed_random_numbers()
         for callback in self._placeless:
             # Restore dirpath: ModelCheckpoint forgets its best checkpoint if the directory changes.
@@ -127,9 +138,13 @@ class ContinuedFit:
         self._adapter.finish(has_checkpoint=is_worth_saving)
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
-        if self._loader_states is not None:
-            self._skip_trained_batches(self._loader_states)
+        seed = self._seed_of_batches
+        is_first_of_epoch = inside.next_batch_index(self._trainer) == 0
+        if self._loader_states is not None or (seed is not None and is_first_of_epoch):
+            self._skip_trained_batches(self._loader_states or [])
             self._loader_states = None
+        if seed is not None and not is_first_of_epoch:
+            migrations.seed_loading(self._trainer, seed, self._data_rank())
         self._step_before_batch = self._trainer.global_step
         advance(fetcher)
 
@@ -139,10 +154,12 @@ class ContinuedFit:
         fetcher = inside.fetcher_of(trainer)
         loaders = fetcher.combined_loader.flattened
         trained = inside.next_batch_index(trainer)
-        if trained and self._seed is not None and migrations.seed_of_order(self._notes) is not None:
-            migrations.restore_order(trainer, self._seed, self._data_rank())
+        if self._seed_of_batches is not None:
+            migrations.seed_epoch(trainer, self._seed_of_batches, self._data_rank())
         iter(fetcher)
-        if trained and len(states) == len(loaders) and not generators_of(trainer):
+        if not trained:
+            return
+        if len(states) == len(loaders) and not generators_of(trainer):
             for loader, state in zip(loaders, states, strict=True):
                 loader.load_state_dict(state)
             iter(fetcher)
@@ -173,6 +190,7 @@ class ContinuedFit:
             "has_ended": has_ended,
             "metrics": gather(inside.metrics_of(trainer)),
             "restarting": trainer.fit_loop.restarting,
+            "seed": None if has_ended else self._seed_of_batches,
             "should_stop": trainer.should_stop,
         }
 

@@ -1,4 +1,7 @@
-"""Continues from the checkpoints of ``fit`` up to release 0.7.0, which derived the order of the samples from a seed."""
+"""Continues a run that ``fit`` of a release up to 0.7.0 has begun, which seeded each epoch and each batch.
+
+Such a run keeps its seeds until it ends, so that it gives the result that it would have given without the upgrade.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,33 @@ from collections.abc import Mapping
 from typing import Any
 
 from seamark._auto.trainers.lightning.data import generators_of
+from seamark._auto.trainers.lightning.loop import trained_batches
 from seamark._state.random_numbers import mixed_seed, set_random_numbers
 
+LOADING = 2**40
+"""The offset added to a batch's number to derive the seed for loading that batch."""
 
-def seed_of_order(notes: Mapping[str, Any]) -> int | None:
-    """Returns the seed of a run whose checkpoint has these ``notes``, or None if its order depends on no such seed."""
+
+def seed_of_batches(notes: Mapping[str, Any]) -> int | None:
+    """Returns the seed of a run whose checkpoint has these ``notes``, or None if its batches are not seeded."""
     if "has_ended" in notes:
-        return None
+        return notes.get("seed")
     # Release 0.2.0 stored no seed, and its default was 0.
     return int(notes.get("seed", 0))
 
 
-def restore_order(trainer: Any, seed: int, rank: int) -> None:
-    """Seeds the RNGs as at the start of the interrupted epoch, so that its remaining samples are the same."""
+def seed_epoch(trainer: Any, seed: int, rank: int) -> None:
+    """Seeds the order of the samples. Call it before the loaders start the epoch."""
     set_random_numbers(seed, -1 - trainer.current_epoch, rank)
     for generator in generators_of(trainer):
         generator.manual_seed(mixed_seed(seed, trainer.current_epoch, 0))
+
+
+def seed_loading(trainer: Any, seed: int, rank: int) -> None:
+    """Seeds the loading of the next batch, which must not be the first of its epoch."""
+    set_random_numbers(seed, LOADING + trained_batches(trainer)[0], rank)
+
+
+def seed_batch(trainer: Any, seed: int, rank: int) -> None:
+    """Seeds the training on the batch that has just been loaded."""
+    set_random_numbers(seed, trained_batches(trainer)[0], rank)
