@@ -110,7 +110,8 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
         assert run.finish() == 143
         assert "the newest saved state is step" in run.text()
         assert "tries again in 30 s" not in run.text()
-    with job(tmp_path / "second", source, "--env", "SEAMARK_OUTAGE_TIMEOUT=5") as run:
+    # The history of the run's jobs, which says that it is protected, is in the first job's home.
+    with job(tmp_path / "first", source, "--env", "SEAMARK_OUTAGE_TIMEOUT=5") as run:
         assert run.finish() == 1
         assert "To wait longer for an outage, raise SEAMARK_OUTAGE_TIMEOUT" in run.text()
         assert "the newest saved state is step" in run.text()
