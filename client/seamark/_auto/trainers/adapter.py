@@ -69,6 +69,7 @@ from seamark._protocol.messages.advice import FOR_NEXT_JOB
 from seamark._state.changes import Setup
 from seamark._state.loaders import resting
 from seamark._state.loaders.batches import Epoch
+from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -77,7 +78,7 @@ from seamark._state.variables.kinds import CONTAINERS
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
-from seamark._worker.calls.running_calls import current_call, why_no_rank
+from seamark._worker.calls.running_calls import current_call, is_in_wrapped_function, why_no_rank
 from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.host import launched
 from seamark._worker.stops import script_handlers
@@ -126,6 +127,10 @@ class TrainerAdapter:
     ) -> None:
         found_trainings.note_found()
         refuse(why_no_rank())
+        if is_in_wrapped_function():
+            # A loader's counters are saved if they differ from those at its first pass. After a restart in process that
+            # pass is watched in any case, so it has to be in the first attempt too.
+            watch_loaders()
         self._max_overhead = MAX_OVERHEAD.read()
         self.run = TrainingRun(current_call(), schedule or FOR_AUTO_RESUME(SAVE_EVERY.read()))
         self.lifecycle = Lifecycle(self.run, on_give_up=_leave_alone)
