@@ -12,7 +12,6 @@ The training in a bucket needs SeaweedFS; its objects are stored as files.
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
 import shutil
@@ -24,7 +23,6 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import pytest
-import torch
 
 from support.buckets import download, seaweedfs, upload
 from support.released import RELEASED, released_wheel
@@ -100,18 +98,8 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
             # Since 0.6.0, a bucket also gives back the file that counts the steps.
             has_outputs = any((stored / kind).glob("*/outputs"))
             assert 0 < steps_made(home) == STEPS - (0 if has_outputs else expected["steps_made"]), run.text()
-    if kind == "fit" and version <= "0.7.0":
-        _check_went_on_from(stored / kind, weights(home), expected["final_weights"])
-        return
     # The last bits differ between processors and versions of torch.
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
-
-
-def _check_went_on_from(stored: Path, final: list[float], expected: list[float]) -> None:
-    """``fit`` up to 0.7.0 seeded each step, which it has stopped. So the remaining steps get other noise and orders."""
-    path = max(stored.rglob("*.ckpt"))
-    saved = torch.cat([weight.flatten() for weight in torch.load(path)["state_dict"].values()]).tolist()
-    assert math.dist(final, expected) < math.dist(saved, expected) / 10
 
 
 def check_stored_outputs(home: Path, version: str) -> None:
