@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +70,14 @@ def events_before_record(directory: str) -> list[dict[str, Any]]:
             training = {"number": number, "loop": loop, "directory": f"{directory}/loop-{number + 1}"}
             events.append({"type": "TrainingStarted", "at": at, "seed": index.seed, **training})
     return events
+
+
+def seed_of_fit(notes: Mapping[str, Any]) -> int | None:
+    """Returns the seed in the notes of a Lightning checkpoint of ``fit``, or None if its batches are not seeded."""
+    if "has_ended" in notes:
+        return notes.get("seed")
+    # Releases up to 0.7.0 seeded the batches of every run. 0.2.0 stored no seed, and its default was 0.
+    return int(notes.get("seed", 0))
 
 
 def lightning_note(directory: str) -> dict[str, Any]:

@@ -20,6 +20,7 @@ import seamark
 from seamark._worker.stops import preemption
 from seamark.integrations.lightning import SeamarkCallback, fit
 from support.one_rank import Unsaved, end_job
+from support.standalone import wait_for
 from support.wrapped_trainers import next_job, without_snapshots
 from support.wrapped_trainers import survive_sigterm as survive_sigterm
 
@@ -108,6 +109,9 @@ class Model(LightningModule):
 
     def training_step(self, batch: torch.Tensor) -> torch.Tensor:
         fault = self.faults.pop(self.global_step, "")
+        if fault == "raise when saved":
+            wait_for("a checkpoint", lambda: any(self.hparams.home.rglob("step_*.done")))
+            raise InterruptedError
         if fault == "raise":
             raise InterruptedError
         if fault == "term":
@@ -138,7 +142,7 @@ def test_faults_change_no_batch(tmp_path: Path, memory: Any, entry: str, kind: s
 
 
 def test_without_snapshots_in_memory_a_fault_repeats_the_steps_since_the_last_checkpoint(tmp_path: Path) -> None:
-    training = Training(tmp_path, {11: "raise"})
+    training = Training(tmp_path, {11: "raise when saved"})
     assert training.run() == Training(tmp_path / "plain", entry="nothing").run()
     assert training.steps.count(2) == 1
 
@@ -149,6 +153,11 @@ def test_a_trainer_that_cannot_have_snapshots_continues_from_lightnings_checkpoi
     assert training.run() == Training(tmp_path / "plain", entry="nothing", loader=in_order).run()
     assert training.steps == [0, 1, 2, 3, 3, 4, 5, 6, 7, 8, 9, 9, 10, 11]
     assert len(list((tmp_path / "seamark-checkpoints").glob("*.ckpt"))) == 2
+
+
+def test_without_snapshots_a_fault_changes_neither_the_shuffled_batches_nor_the_weights(tmp_path: Path) -> None:
+    disturbed = Training(tmp_path, {4: "raise", 10: "raise"}, has_snapshots=False).run()
+    assert disturbed == Training(tmp_path / "calm", has_snapshots=False).run()
 
 
 def test_a_fault_after_the_resume_from_a_checkpoint_changes_no_batch(tmp_path: Path, memory: Any) -> None:

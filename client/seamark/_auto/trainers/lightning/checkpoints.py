@@ -19,7 +19,7 @@ import torch
 
 from seamark._auto.adapters.attaching import attaching, refuse
 from seamark._auto.trainers.lightning import loop as inside
-from seamark._auto.trainers.lightning import migrations
+from seamark._auto.trainers.lightning import seeding
 from seamark._auto.trainers.lightning.data import generators_of
 from seamark._auto.trainers.lightning.snapshots import FitLoop, why_not
 from seamark._auto.trainers.own_checkpoints.continuing import ContinuingAdapter
@@ -27,6 +27,7 @@ from seamark._auto.trainers.own_checkpoints.framework_checkpoints import newest_
 from seamark._base.patching import wrapped
 from seamark._checkpoint_files.saving import writing
 from seamark._engine.save_schedule import FOR_FIT
+from seamark._migrations.run import seed_of_fit
 from seamark._state.random_numbers import set_random_numbers
 from seamark._torch import gpu
 from seamark._torch.group import gather, of_rank, own_rank
@@ -35,6 +36,11 @@ KEEP = 2
 """The number of most recent checkpoints to keep."""
 NOTES = "seamark"
 """The key of Seamark's data in a checkpoint."""
+
+
+def _script_has_seed() -> bool:
+    # By default torch chooses a seed of 64 bits.
+    return "PL_GLOBAL_SEED" in os.environ or torch.initial_seed() < 2**32
 
 
 class ContinuedFit:
@@ -57,7 +63,7 @@ class ContinuedFit:
         self._step_before_batch = sys.maxsize
         self._seed_note = f"seed of the batches {self._adapter.run.training.earlier_uses + 1}"
         self._seed_of_batches: int | None = of_rank(0, self._adapter.recorded.notes.get(self._seed_note))
-        """The seed of a run that `migrations` continues; None for any other."""
+        """The seed of a run that has begun without snapshots (`seeding`); None for any other."""
         self._placeless = [each for each in trainer.checkpoint_callbacks if getattr(each, "dirpath", "") is None]
         """The ModelCheckpoints for which the script has named no directory."""
         self._notes: Mapping[str, Any] = {}
@@ -72,10 +78,13 @@ class ContinuedFit:
         with self._adapter, contextlib.ExitStack() as hooks:
             # The trainer has yet to request its data, which the script may split at random.
             self._adapter.run.training.repeat_random_numbers()
+            reason = why_not(trainer)
             with attaching():
-                refuse(why_not(trainer))
+                refuse(reason)
                 self._loop = FitLoop(trainer, self._adapter)
                 hooks.enter_context(self._loop.attached())
+            if reason and self._seed_of_batches is None:
+                self._seed_of_batches = of_rank(0, self._chosen_seed())
             hooks.enter_context(inside.without_sigterm_handler(trainer))
             hooks.enter_context(inside.choosing_checkpoint(trainer, self._choose))
             hooks.enter_context(inside.loading_all_of(trainer, str(self._newest), self._read))
@@ -87,16 +96,20 @@ class ContinuedFit:
 
     def seed_random_numbers(self) -> None:
         """Seeds the RNGs with the given seed, or with 0 if the script has set none. Otherwise they stay as they are."""
-        # By default torch chooses a seed of 64 bits.
-        script_has_seed = "PL_GLOBAL_SEED" in os.environ or torch.initial_seed() < 2**32
-        seed = self._seed if self._seed_of_batches is None else self._seed_of_batches
-        if seed is not None or not script_has_seed:
-            set_random_numbers(seed or 0, -1, self._data_rank())
+        if self._seed_of_batches is not None:
+            set_random_numbers(self._seed_of_batches, -1, self._data_rank())
+        elif self._seed is not None or not _script_has_seed():
+            set_random_numbers(self._chosen_seed(), -1, self._data_rank())
+
+    def _chosen_seed(self) -> int:
+        if self._seed is not None:
+            return self._seed
+        return int(torch.initial_seed()) if _script_has_seed() else 0
 
     def before_batch(self) -> None:
         """Seeds the batch that is about to be trained on, if the run has begun with such seeds."""
         if self._seed_of_batches is not None:
-            migrations.seed_batch(self._trainer, self._seed_of_batches, self._data_rank())
+            seeding.seed_batch(self._trainer, self._seed_of_batches, self._data_rank())
 
     def _data_rank(self) -> int:
         # The ranks of a tensor-parallel group have the same data, and must draw the same numbers.
@@ -114,7 +127,9 @@ class ContinuedFit:
         assert self._newest is not None
         self._notes = checkpoint.get(NOTES, {})
         self._loader_states = inside.states_in(checkpoint)
-        self._seed_of_batches = migrations.seed_of_batches(self._notes)
+        stored_seed = seed_of_fit(self._notes)
+        if stored_seed is not None:
+            self._seed_of_batches = stored_seed
         if own_rank() == 0:
             # A process that resumes from a snapshot reads no checkpoint.
             self._adapter.recorded.note(self._seed_note, self._seed_of_batches)
@@ -144,7 +159,7 @@ class ContinuedFit:
             self._skip_trained_batches(self._loader_states or [])
             self._loader_states = None
         if seed is not None and not is_first_of_epoch:
-            migrations.seed_loading(self._trainer, seed, self._data_rank())
+            seeding.seed_loading(self._trainer, seed, self._data_rank())
         self._step_before_batch = self._trainer.global_step
         advance(fetcher)
 
@@ -155,7 +170,7 @@ class ContinuedFit:
         loaders = fetcher.combined_loader.flattened
         trained = inside.next_batch_index(trainer)
         if self._seed_of_batches is not None:
-            migrations.seed_epoch(trainer, self._seed_of_batches, self._data_rank())
+            seeding.seed_epoch(trainer, self._seed_of_batches, self._data_rank())
         iter(fetcher)
         if not trained:
             return

@@ -1,11 +1,11 @@
-"""Continues a run that ``fit`` of a release up to 0.7.0 has begun, which seeded each epoch and each batch.
+"""Seeds each epoch and each batch of a ``fit`` that has no snapshots.
 
-Such a run keeps its seeds until it ends, so that it gives the result that it would have given without the upgrade.
+Lightning's checkpoints have no RNG state. With these seeds, a run that continues from one has the same order of samples
+and the same dropout masks as a run without a failure. A run keeps its seeds until it ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from seamark._auto.trainers.lightning.data import generators_of
@@ -14,14 +14,6 @@ from seamark._state.random_numbers import mixed_seed, set_random_numbers
 
 LOADING = 2**40
 """The offset added to a batch's number to derive the seed for loading that batch."""
-
-
-def seed_of_batches(notes: Mapping[str, Any]) -> int | None:
-    """Returns the seed of a run whose checkpoint has these ``notes``, or None if its batches are not seeded."""
-    if "has_ended" in notes:
-        return notes.get("seed")
-    # Release 0.2.0 stored no seed, and its default was 0.
-    return int(notes.get("seed", 0))
 
 
 def seed_epoch(trainer: Any, seed: int, rank: int) -> None:
