@@ -41,7 +41,13 @@ from seamark._worker.calls.frameworks import forget_process_group
 from seamark._worker.calls.running_calls import running
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.connection.session import Session
-from seamark._worker.errors.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
+from seamark._worker.errors.error_report import (
+    clear_frames,
+    describe,
+    forget_recorded_error,
+    from_script,
+    is_communication_error,
+)
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.hangs.native_block import GPU_STUCK_AFTER, STUCK_AFTER, NativeBlock
 from seamark._worker.hangs.signs_of_life import Signs, interval
@@ -235,7 +241,7 @@ class Restarter:
                     self._session.faulted(quorum.iteration, describe(error, is_own=is_own), at)
                     if not is_communication_error(error):
                         # Log the first error only; communication errors of other ranks follow from it.
-                        log.error("rank %d failed, and all ranks restart in process", self._state.rank, exc_info=error)
+                        _log_failure(self._state.rank, error)
                     if loses_context(error):
                         self._exit_without_gpu()
                 self._after_fault(quorum.iteration, error)
@@ -549,6 +555,11 @@ def _exit_at_once(code: int) -> NoReturn:
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(code)
+
+
+def _log_failure(rank: int, error: Exception) -> None:
+    exc_info = type(error), error, from_script(error)
+    log.error("rank %d failed, and all ranks restart in process", rank, exc_info=exc_info)
 
 
 def _report_to_shards(error: Exception) -> None:

@@ -10,6 +10,7 @@ import os
 import re
 import traceback
 from contextlib import suppress
+from types import TracebackType
 
 from seamark._base.environment import ERROR_FILE
 from seamark._base.passwords import without_passwords
@@ -31,10 +32,7 @@ def describe(error: BaseException, *, is_own: bool = False) -> Cause:
 
     ``is_own`` says that the exception is expected to come again unless the wrapped function makes progress.
     """
-    told = traceback.TracebackException.from_exception(error, compact=True)
-    while len(told.stack) > 1 and told.stack[0].filename.startswith(SEAMARK + os.sep):
-        # The wrapper's own frames say nothing about the script.
-        del told.stack[0]
+    told = traceback.TracebackException(type(error), error, from_script(error), compact=True)
     text = "".join(told.format())
     summary = "".join(told.format_exception_only()).strip()
     text = shortened(without_passwords(f"{summary}\n{text}"), TEXT_LIMIT).rstrip()
@@ -45,6 +43,14 @@ def describe(error: BaseException, *, is_own: bool = False) -> Cause:
         code=_code_of(error),
         is_own=is_own,
     )
+
+
+def from_script(error: BaseException) -> TracebackType | None:
+    """Returns the traceback of ``error`` without the wrapper's frames above the script, which say nothing about it."""
+    entry = error.__traceback__
+    while entry and entry.tb_next and entry.tb_frame.f_code.co_filename.startswith(SEAMARK + os.sep):
+        entry = entry.tb_next
+    return entry
 
 
 def _code_of(error: BaseException) -> str:
