@@ -16,12 +16,14 @@ SET_ELSEWHERE = (
     "PROGRESS_FD RUN SEED SOURCE_LOG STATE STATE_DICT"
 )
 """The variables that Seamark's daemons and tests set, besides those in ``environment``."""
+MISSPELLED = 0.85
+"""The similarity from which a name counts as a misspelling. Different timeouts are nearly that alike."""
 OF_KUBERNETES = re.compile(r"_SERVICE_(HOST|PORT)|_PORT_\d+_")
 """Kubernetes sets such variables for each Service, and also ``NAME_PORT`` to a URL."""
 
 
 def unknown_variables(environ: Mapping[str, str], daemon_settings: Collection[str] | None = None) -> list[str]:
-    """Returns a warning with the nearest name for each such variable.
+    """Returns a warning for each such variable, with the name that it probably stands for.
 
     Args:
         daemon_settings: the variables of the daemons' settings. Without them, any name in their sections passes.
@@ -36,6 +38,9 @@ def unknown_variables(environ: Mapping[str, str], daemon_settings: Collection[st
         if ending == name.upper() or OF_KUBERNETES.search(name) or environ[name].startswith(("tcp://", "udp://")):
             continue
         if daemon_settings is not None or ending.partition("_")[0] not in DAEMON_SECTIONS:
-            (nearest,) = difflib.get_close_matches(ending, endings, n=1, cutoff=0)
-            warnings.append(f"{name}: no such setting; did you mean {PREFIX}{nearest}?")
+            nearest = difflib.get_close_matches(ending, endings, n=1, cutoff=MISSPELLED)
+            if nearest:
+                warnings.append(f"{name}: no such setting; did you mean {PREFIX}{nearest[0]}?")
+            else:
+                warnings.append(f"{name}: no such setting; if it was one, the changelog has its successor")
     return warnings

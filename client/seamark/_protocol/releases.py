@@ -13,8 +13,8 @@ class ReleaseMismatch(str):
 def mismatch(daemon: str, client: str) -> ReleaseMismatch:
     """Returns the refusal for a daemon and its client with these releases. An unknown release is empty."""
     return ReleaseMismatch(
-        f"the daemon runs {_named(daemon)} and can't serve {_named(client)}: install one release on all hosts, then "
-        "run seamark down --keep-jobs and seamark up on each"
+        f"the daemon runs {_named(daemon)} and can't serve {_named(client)}: use the daemon's release, or upgrade the "
+        "cluster with seamark down --keep-jobs and seamark up on each host"
     )
 
 

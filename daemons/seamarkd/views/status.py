@@ -290,7 +290,7 @@ def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mappi
     invalid = {reason: count for reason, count in counts.items() if reason in set(Reason) - {Reason.VERSION}}
     refused = {reason: count for reason, count in counts.items() if reason in REFUSALS}
     for found, sentence in (
-        (outdated, "{} refused another release of Seamark, the last time {} ago: {}; its log names the release"),
+        (outdated, "{} refused another release of Seamark, the last time {} ago; its log names the release"),
         (invalid, "{} dropped invalid messages, the last one {} ago: {}"),
         (refused, "{} refused peers, the last one {} ago: {}; its log names them"),
     ):

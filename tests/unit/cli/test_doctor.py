@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.releases import mismatch
 from seamarkd.agent.health import Finding
 from seamarkd.cli.checks import host
 from seamarkd.cli.checks.check import Check
@@ -71,6 +72,7 @@ HERE = "tcp://127.0.0.1:29712"
         (address_check("coordinator", "tcp://a:1,tcp://b:1", "no answer", None), "problem", "and their database"),
         (address_check("coordinator", "ipc:///run/c", "no answer", None), "ok", "does not run"),
         (address_check("coordinator", "tcp://head:29712", "no answer", UNKNOWN_HOST), "problem", "/etc/hosts"),
+        (address_check("coordinator", "ipc:///run/c", mismatch("1.0", "2.0"), None), "problem", "runs Seamark 1.0"),
         (events_check(HERE, LIGHTHOUSE, errno.EADDRINUSE), "ok", "the lighthouse's"),
         (events_check(HERE, LIGHTHOUSE, 0), "problem", "lighthouse.events"),
         (

@@ -36,6 +36,12 @@ def test_each_unknown_variable_gets_one_warning_without_its_value(capsys):
     ]
 
 
+@pytest.mark.parametrize("name", ["IDLE_TIMEOUT", "PLAIN_SAVE_AT_SIGTERM", "CTRL_C", "SAVE_WHILE_WAITING"])
+def test_a_variable_that_resembles_no_setting_gets_no_suggestion(name):
+    (warning,) = unknown_variables({f"SEAMARK_{name}": "1"})
+    assert warning.endswith("the changelog has its successor")
+
+
 def test_the_variables_of_a_kubernetes_service_get_no_warning():
     of_service = {
         "SEAMARK_PORT": "tcp://10.0.0.1:29712",

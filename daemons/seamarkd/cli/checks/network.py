@@ -13,6 +13,7 @@ from pathlib import Path
 from seamark._base.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamark._protocol.interfaces import each_address
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamark._protocol.releases import ReleaseMismatch
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.config_mismatch import key_mismatch
 from seamarkd.cluster.hostfile import HostfileError, parse
@@ -173,6 +174,9 @@ def address_check(
     """
     if not isinstance(answer, str):
         return Check("ok", f"{role} at {address}: answers, pid {answer.pid}, up for {duration(answer.uptime)}")
+    if isinstance(answer, ReleaseMismatch):
+        reason, _, advice = answer.partition(": ")
+        return Check("problem", f"{role} at {address}: {reason}", advice)
     if KEY_ADVICE in answer:
         return Check("problem", f"{role}: {answer.replace(f': {KEY_ADVICE}', '')}", KEY_ADVICE)
     if error == UNKNOWN_HOST:
@@ -198,7 +202,7 @@ def events_check(address: str, lighthouse: LighthouseStatus | str, error: int | 
                 "compare lighthouse.events with the configuration that the lighthouse was started with",
             )
         return Check("ok", f"events at {address}: the lighthouse's")
-    if error is None or error == UNKNOWN_HOST or KEY_ADVICE in lighthouse:
+    if error is None or error == UNKNOWN_HOST or KEY_ADVICE in lighthouse or isinstance(lighthouse, ReleaseMismatch):
         return Check("ok", f"events at {address}: can't be checked from this host")
     return _local_port("events", address, error, mismatch)
 

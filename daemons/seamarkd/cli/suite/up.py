@@ -18,6 +18,7 @@ from seamark._base.system_calls import why_unsupported
 from seamark._protocol.authority import KeyRole
 from seamark._protocol.interfaces import PEER, bracketed, each_address
 from seamark._protocol.messages import CoordinatorStatus, NodeStatus
+from seamark._protocol.releases import ReleaseMismatch
 from seamark._protocol.setting_sources import named_file
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.checks.database import database
@@ -311,6 +312,8 @@ def _wait_for_agents(
     deadline = time.monotonic() + AGENTS_TIMEOUT
     while True:
         status = ask_one(settings.coordinator.address, CoordinatorStatus, key=key)
+        if isinstance(status, ReleaseMismatch):
+            raise CommandError(f"coordinator at {settings.coordinator.address}: {status}", CONFIGURATION)
         nodes = [] if isinstance(status, str) else status.nodes
         missing = needed - {node.node for node in nodes if node.node in needed and _is_here(node)}
         if not missing:
