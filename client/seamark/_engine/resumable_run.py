@@ -384,7 +384,7 @@ class ResumableRun:
 def has_got_sigterm() -> bool:
     """Returns whether this process received SIGTERM.
 
-    After the first call, SIGTERM no longer terminates the process. Outside the main thread, which alone can handle
+    After the first call, SIGTERM does not terminate the process. Outside the main thread, which alone can handle
     signals, this only returns False.
     """
     return threading.current_thread() is threading.main_thread() and defer_sigterm()

@@ -56,7 +56,7 @@ class Texts(Struct):
     activity: str = messages.IS_SUBMITTED
     """What the job does, as a code of ``decisions.py``. Decisions read this, and never ``sentence``."""
     sentence: str = ROUTINE_SENTENCES[messages.IS_SUBMITTED]
-    """The same for the user. Set both with `begin` or `say`."""
+    """What the job does, in words for the user. Set both with `begin` or `say`."""
     notice: str = ""
     firewall_notice: str = ""
     """The latest ``notice`` about a firewall, which is withdrawn when the nodes reach each other."""
