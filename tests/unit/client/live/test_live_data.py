@@ -13,10 +13,11 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
+from seamark._migrations.state import upgrade
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.positions import Division, Positions, fitted
-from seamark._state.schema import Position
+from seamark._state.schema import Position, entries, metadata
 from seamark._worker.connection.notices import tell_user
 
 with warnings.catch_warnings():
@@ -290,7 +291,8 @@ def test_batches_use_the_loader_state_of_release_0_2_0() -> None:
     loader = StatefulDataLoader(MANY)
     Batches(loader, Position(), 0, 0).skip(7)
     # The count differs, so only the state leads to the right batch.
-    continued = Batches(StatefulDataLoader(MANY), Position(0, 2, 2, loader.state_dict()), 0, 0)
+    saved = upgrade(entries(flags={}, own_positions=[(0, 2, 2, loader.state_dict(), None)]))
+    continued = Batches(StatefulDataLoader(MANY), Position(*metadata(saved)["own_positions"][0]), 0, 0)
     assert taken(continued, 1) == [[7]]
 
 
@@ -304,7 +306,8 @@ def test_a_position_of_release_0_2_0_continues(kind: type[DataLoader], call, cap
     stream = Batches(loader, Position(), 0, 0)
     stream.skip(27)
     positions = Positions(None, None)
-    positions.saved = 27, [[(1, 7, 27, loader.state_dict() if kind is StatefulDataLoader else None, None)]]
+    stored = (1, 7, 27, loader.state_dict() if kind is StatefulDataLoader else None, None)
+    positions.saved = metadata(upgrade(entries(flags={}, positions=(27, [[stored]]))))["positions"]
     continued = positions.open(make(), 27, 0)
     assert taken(continued, 2) == taken(stream, 2)
     assert taken(Batches(make(), continued.position(), 0, 0), 20) == taken(stream, 20)
@@ -350,7 +353,7 @@ def test_a_rank_that_has_lost_its_position_catches_up_across_the_end_of_an_epoch
 
 def test_a_new_world_size_without_a_distributed_sampler_reports_the_most_samples_lost(call, caplog) -> None:
     positions = Positions(None, None)
-    positions.saved = 3, [[(0, 3, 3, None, None)]] * 2
+    positions.saved = 3, [[(0, 3, 3)], [(0, 3, 3)]]
     assert taken(positions.open(DataLoader(MANY, batch_size=2), 3, 0), 1) == [[12, 13]]
     assert "from 2 to 1: in epoch 0 of live.data(), up to 12 samples are repeated, and up to 12 are left" in caplog.text
 
