@@ -32,8 +32,8 @@ nn.modules.module.register_module_module_registration_hook(_on_new_submodule)
 
 def find_earlier_wrappers() -> None:
     """Registers the DDP wrappers that were created before this module was imported."""
-    # Not isinstance, which would run the code of lazy proxies.
-    _wrappers.update(found for found in gc.get_objects() if issubclass(type(found), DistributedDataParallel))
+    # isinstance would run the code of lazy proxies, and issubclass is slow for an abstract base class.
+    _wrappers.update(found for found in gc.get_objects() if DistributedDataParallel in type(found).__mro__)
 
 
 def before_each_new_ddp(method: Callable[[], None]) -> None:

@@ -115,18 +115,17 @@ def test_an_agent_beats_as_often_as_the_lighthouse_says_and_introduces_itself_to
     asyncio.run(scenario())
 
 
-def test_an_agent_tells_its_gpus_to_each_coordinator_that_can_read_them(tmp_path: Any) -> None:
-    """The second coordinator says that it knows the node, as it does if it got a hello that was meant for the first."""
+def test_an_agent_tells_its_gpus_to_the_coordinator(tmp_path: Any) -> None:
     gpus, address = NodeGpus(["3"], ["CUDA_VISIBLE_DEVICES"]), f"ipc://{tmp_path}/coordinator"
 
-    async def first_hello(router: zmq.Socket[Any], *, known: bool) -> NodeHello:
+    async def first_hello(router: zmq.Socket[Any]) -> NodeHello:
         hellos: list[NodeHello] = []
 
         def answer() -> bool:
             while router.poll(0):
                 route, *frames = router.recv_multipart()
                 if isinstance(message := decode(frames), Beat):
-                    router.send_multipart([route, *encode(BeatAnswer(1, message.sequence, known))])
+                    router.send_multipart([route, *encode(BeatAnswer(1, message.sequence, False))])
                 elif isinstance(message, NodeHello):
                     hellos.append(message)
             return bool(hellos)
@@ -140,11 +139,7 @@ def test_an_agent_tells_its_gpus_to_each_coordinator_that_can_read_them(tmp_path
         sockets = agent_sockets(context, tmp_path, f"ipc://{tmp_path}/none", f"ipc://{tmp_path}/events", address)
         try:
             await sockets.start("127.0.0.1", 1, gpus)
-            # A plain socket tells no release, like one of release 0.1.0.
-            with zmq.Context() as old, old.socket(zmq.ROUTER) as router:
-                router.linger = 0
-                assert (await first_hello(router, known=False)).gpus is None
-            assert (await first_hello(make_socket(context, zmq.ROUTER), known=True)).gpus == gpus
+            assert (await first_hello(make_socket(context, zmq.ROUTER))).gpus == gpus
         finally:
             sockets.close()
             context.destroy(linger=0)

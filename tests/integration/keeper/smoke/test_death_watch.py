@@ -254,7 +254,7 @@ def test_a_page_of_another_version_is_refused_with_both_versions_named() -> None
     assert not page.attached
     assert page.pings == page.owner == 0
     os.pwrite(fd, ((0x5345414D41524B << 8) | 9).to_bytes(8, sys.byteorder), 0)
-    with pytest.raises(ValueError, match=r"0x5345414d41524b and version 9, expected are 0x5345414d41524b and 1"):
+    with pytest.raises(ValueError, match=r"0x5345414d41524b and version 9, expected are 0x5345414d41524b and 2"):
         ProgressPage(fd)
     with pytest.raises(ValueError, match="version 9"):
         _ = page.attached

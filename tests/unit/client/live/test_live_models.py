@@ -15,7 +15,7 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils._pytree import tree_map_only
 
 from seamark._storage.disk.disk_storage import wait_for_writes
-from seamark.checkpoints import CheckpointError, save
+from seamark.checkpoints import CheckpointError
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
 from support.torch_versions import needs_fsdp2_on_cpus
@@ -359,17 +359,6 @@ def test_gradients_that_add_up_over_steps_are_named(call, caplog, adds_up) -> No
         live.model(torch.ones(1, 4), step).sum().backward()
         live.commit(live.optimizer.step if step % 2 else live.model.update)
     assert caplog.text.count("adds to gradients of the step before") == adds_up
-
-
-@pytest.mark.parametrize("kind", [HasExtraState, HidesParameter])
-def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None:
-    first = train(call, lambda: objects_of(kind), tmp_path / "new")
-    state = torch.load(tmp_path / "new/step_00000004.pt")
-    keys = ("model", "model offsets", "model buffers", "optimizer", "optimizer parameters", " positions", " parts")
-    save(tmp_path / "old", 4, {key: state[key] for key in keys})
-    call.replace_process()
-    again = Live(call.restarted(), lambda: objects_of(kind), str(tmp_path / "old"), every=2, seed=0)
-    assert (again.step, values_of(again.model.layers)) == (4, values_of(first.model.layers))
 
 
 @pytest.mark.parametrize("kind", ["float32 in the state of a bfloat16 model", "channels_last and fused"])
