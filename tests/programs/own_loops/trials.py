@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import json
 import multiprocessing
 import os
@@ -90,6 +91,7 @@ def run(order):
 
 
 torch.set_num_threads(1)
+gc.freeze()  # as a keeper does
 memories = {}
 for restarts, line in enumerate(sys.stdin):
     order = json.loads(line)
