@@ -6,8 +6,8 @@ Processes and the kernel: ``cgroups``, ``container_init``, ``marks``, ``open_fil
 Loading, identifying and patching code: ``after_import``, ``code_copy``, ``logger_packages``,
 ``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
-Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``nccl_files``,
-``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
+Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``ladder``,
+``nccl_files``, ``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
 
 Files and text: ``disk_space``, ``files``, ``hostnames``, ``passwords``, ``script_files``, ``shell``, ``shortening``,
 ``shown_paths``, ``text_files`` and ``urls``.

@@ -151,6 +151,10 @@ LOGGER_TIMEOUT = _declare(
     "The time that a snapshot waits for loggers to flush. A restart waits as long for their processes to finish, but "
     "at most 8 s. `none` is a day. With 0, loggers are not flushed, and their processes end like any other.",
     "frameworks.md#loggers")
+ACCEPT_DIFFERENCE = _declare(
+    "SEAMARK_ACCEPT_DIFFERENCE", Switch(), False,
+    "As `--accept-difference`.",
+    "guide/failures.md")
 BAD_STEPS = _declare(
     "SEAMARK_BAD_STEPS", Choice(("stop", "skip", "off")), "stop",
     "How to handle a bad step: `stop`, `skip` or `off`.",

@@ -1,12 +1,16 @@
-"""Collects what a resume is known to have lost, so that its verdict names it.
+"""Collects what this process knows against a resume: losses, obstacles and edits. Any thread may call its functions.
 
-Such a loss changes the training even if the repeated steps don't show it. A variable without its saved value may be
+A loss changes the training even if the repeated steps don't show it. A variable without its saved value may be
 harmless, and belongs to ``SUSPECTS`` instead.
 """
 
 from __future__ import annotations
 
+from seamark._base.ladder import Obstacle
+
 _lost: list[str] = []
+_obstacles: list[Obstacle] = []
+_edits: list[str] = []
 
 
 def note_lost(what: str) -> None:
@@ -16,10 +20,37 @@ def note_lost(what: str) -> None:
 
 
 def known_losses() -> tuple[str, ...]:
-    """Returns what the latest resume has lost. Any thread may call it."""
+    """Returns what the latest resume has lost."""
     return tuple(_lost)
 
 
 def forget_losses() -> None:
-    """Empties the list, before a resume begins."""
+    """Empties the list of losses, before a resume begins."""
     _lost.clear()
+
+
+def note_obstacle(obstacle: Obstacle) -> None:
+    """Notes what a later resume of the training in progress would lack. One rank is enough, and repeats are free."""
+    if obstacle not in _obstacles:
+        _obstacles.append(obstacle)
+
+
+def known_obstacles() -> tuple[Obstacle, ...]:
+    """Returns the obstacles of the training in progress."""
+    return tuple(_obstacles)
+
+
+def forget_obstacles() -> None:
+    """Empties the list of obstacles, after a training has ended."""
+    _obstacles.clear()
+
+
+def note_edit(what: str) -> None:
+    """Notes that ``what``, such as "train.py" or "the variable LR", has changed since the state was saved."""
+    if what not in _edits:
+        _edits.append(what)
+
+
+def known_edits() -> tuple[str, ...]:
+    """Returns what the user has changed since the state was saved."""
+    return tuple(_edits)
