@@ -9,6 +9,7 @@ from seamark._protocol.messages import (
     CLOSE,
     CONTINUED_WITHOUT,
     DIFFERS,
+    EQUIVALENT,
     IDENTICAL,
     IS_RUNNING,
     Incident,
@@ -196,7 +197,8 @@ def job_view(
 
 def _check(check: ResumeCheck) -> CheckView:
     verdict = check.verdict
-    tone: Tone = "bad" if verdict.outcome == DIFFERS else "good" if verdict.outcome in (IDENTICAL, CLOSE) else "quiet"
+    is_right = verdict.outcome in (IDENTICAL, CLOSE, EQUIVALENT)
+    tone: Tone = "bad" if verdict.outcome == DIFFERS else "good" if is_right else "quiet"
     return CheckView(check, tone, suspect_lines(verdict), resume_chart(verdict))
 
 

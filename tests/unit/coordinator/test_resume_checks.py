@@ -108,6 +108,7 @@ def test_the_metrics_and_the_accounts_count_each_outcome():
         "identical": 0,
         "close": 1,
         "incomplete": 0,
+        "equivalent": 0,
         "differs": 1,
         "not_checked": 1,
     }

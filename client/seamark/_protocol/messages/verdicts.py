@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from seamark._protocol.messages.base import Count, Iteration, Part, Short, Text
 
-OUTCOMES = ("identical", "close", "incomplete", "differs", "not checked")
+OUTCOMES = ("identical", "close", "equivalent", "incomplete", "differs", "not checked")
 """The outcomes of a check.
 
-With "close", only losses or gradients differ, as nondeterministic kernels may explain. With "incomplete", the repeated
-steps show no difference, but an object lacks its saved value.
+With "close", nondeterministic kernels can explain all that differs. With "equivalent", the run goes on as with another
+seed, for a known reason. With "incomplete", nothing proves a difference, but an object lacks its saved value. Only
+"differs" says that the resume is wrong.
 """
-IDENTICAL, CLOSE, INCOMPLETE, DIFFERS, NOT_CHECKED = OUTCOMES
+IDENTICAL, CLOSE, EQUIVALENT, INCOMPLETE, DIFFERS, NOT_CHECKED = OUTCOMES
 
 
 class StepLoss(Part, frozen=True):

@@ -16,11 +16,15 @@ class Suspects:
         possible: objects that a snapshot may not cover. They are stored in the trace, so a later process knows them.
             The terminal names them unless the verdict is "identical".
         lost: objects that the latest restore is known to have left without their saved values. Any verdict names them.
+        simulators: environments whose state is in compiled code or another process. They are stored in the trace too.
+        unseeded: loaders that give other contents each time that they load the same samples with the same seeds.
     """
 
     def __init__(self) -> None:
         self.possible: tuple[str, ...] = ()
         self.lost: tuple[str, ...] = ()
+        self.simulators: tuple[str, ...] = ()
+        self.unseeded: tuple[str, ...] = ()
 
     def add_possible(self, names: Iterable[str], reason: str) -> None:
         """Adds objects that may matter, before or after a failure. Only the log gets the ``reason``."""
@@ -34,6 +38,14 @@ class Suspects:
     def add_lost(self, names: Iterable[str], reason: str) -> None:
         """Adds objects that the restore in progress has lost. Only the log gets the ``reason``."""
         self.lost = _with(self.lost, names, reason)
+
+    def add_simulators(self, names: Iterable[str]) -> None:
+        """Adds variables that hold a native simulator, before or after a failure."""
+        self.simulators = _with(self.simulators, names, "after a failure, this simulator begins new episodes")
+
+    def add_unseeded(self, loader: str) -> None:
+        """Adds a loader whose contents no run repeats, because they depend on the clock or on fresh entropy."""
+        self.unseeded = _with(self.unseeded, [loader], "the same samples have other contents at each loading")
 
 
 def _with(known: tuple[str, ...], names: Iterable[str], reason: str) -> tuple[str, ...]:
