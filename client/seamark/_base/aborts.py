@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from seamark._base.exceptions import RestartAbort
 
 
@@ -16,6 +18,20 @@ class RunRefused(RestartAbort):
     def __init__(self, reason: str = "", options: tuple[str, ...] = ()) -> None:
         super().__init__(reason)
         self.options = options
+
+
+class OtherExperiment(RunRefused):
+    """Aborts a job that would mix two experiments. ``seamark run`` prints a command for each way to go on."""
+
+    @classmethod
+    def because(cls, finding: str, options: tuple[str, ...]) -> OtherExperiment:
+        """Adds the ways to go on to the sentence ``finding``. With ``options``, the command starts a child run."""
+        return cls(
+            f"{finding}. The state is kept: undo the change to resume it, or add --accept-difference if the change is "
+            f"harmless. To continue from that state as a new run with the change, add {shlex.join(options)}. To delete "
+            "it and begin anew, add --from-scratch",
+            options,
+        )
 
 
 class StoppedAsDifferent(RestartAbort):

@@ -118,3 +118,14 @@ def test_the_step_of_a_resumed_script_is_not_behind_its_checkpoint() -> None:
     bench.run()
     bench.send(JobProgress("job", {"job/0": 5}, {"job/0": 704}))
     assert status(bench.job, bench.now).step == 704
+
+
+def test_another_experiment_gets_a_command_for_a_child_and_one_to_begin_anew():
+    command = Command(["seamark", "run", "--auto-resume", "--resume-from", "old", "train.py", "--from-scratch"], 2)
+    lines = suggestion(Note("it differs", messages.OTHER_EXPERIMENT, ("--resume-from", "my runs")), command)
+    assert lines == [
+        "to continue as a new run:",
+        "  seamark run --resume-from 'my runs' --auto-resume train.py --from-scratch",
+        "to begin anew:",
+        "  seamark run --from-scratch --auto-resume --resume-from old train.py --from-scratch",
+    ]

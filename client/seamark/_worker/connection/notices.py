@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from seamark._base import urls
-from seamark._base.aborts import BucketAbort, RunRefused, StoppedAsDifferent
+from seamark._base.aborts import BucketAbort, OtherExperiment, RunRefused, StoppedAsDifferent
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError, RestartAbort
 from seamark._base.passwords import without_passwords
@@ -123,6 +123,8 @@ def advice_of(abort: RestartAbort) -> tuple[str, tuple[str, ...]]:
     from seamark._protocol.messages import advice
 
     match abort:
+        case OtherExperiment():
+            return advice.OTHER_EXPERIMENT, _sendable_options(abort.options)
         case RunRefused():
             return advice.REFUSED, _sendable_options(abort.options)
         case StoppedAsDifferent():

@@ -25,6 +25,7 @@ from seamark._base.environment import (
     FROM_SCRATCH,
     LEAVE_SLOW_HOSTS,
     REQUIRE_RESUME,
+    RESTARTS_ASKED,
     SEPARATE_STDERR,
     STOP_IF_DIFFERENT,
     VERIFY_SEED,
@@ -208,6 +209,8 @@ def run(
     variables.setdefault(JOB_SECRET.name, secrets.token_hex(32))
     if is_command:
         variables[COMMAND] = "1"
+    if _source("max_restarts") is not ParameterSource.DEFAULT:
+        variables[RESTARTS_ASKED] = "1"
     if require_resume:
         variables[REQUIRE_RESUME] = "1"
     if drill:

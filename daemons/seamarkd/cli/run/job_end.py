@@ -48,9 +48,14 @@ class Command:
 
 
 def suggestion(note: Note, command: Command | None) -> list[str]:
-    """Returns the indented command line that follows ``note``, if it suggests one."""
+    """Returns the indented command lines that follow ``note``, if it suggests any."""
     line = command.as_suggested(note) if command else ""
-    return [f"  {line}"] if line else []
+    if not command or not line:
+        return []
+    if note.code == messages.OTHER_EXPERIMENT:
+        anew = command.as_suggested(Note(note.text, options=(FROM_SCRATCH,)))
+        return ["to continue as a new run:", f"  {line}", "to begin anew:", f"  {anew}"]
+    return [f"  {line}"]
 
 
 def saved_lines(
@@ -83,7 +88,7 @@ def saved_lines(
 
 def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> list[str]:
     # A job with shards has a hint of its own, which may have further options.
-    if status.datasets or status.end_code == messages.REFUSED:
+    if status.datasets or status.end_code in (messages.REFUSED, messages.OTHER_EXPERIMENT):
         return []
     left_out = {}
     if status.end_code == messages.STOPPED_AS_DIFFERENT:

@@ -24,6 +24,7 @@ from seamark._base.environment import (
     FROM_SCRATCH,
     PARENT_STEP,
     REQUIRE_RESUME,
+    RESTARTS_ASKED,
     RESUME_FROM,
     RESUME_STEP,
     SEPARATE_STDERR,
@@ -51,6 +52,7 @@ COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
 OF_OPTIONS = (
     VIRTUAL_LOCAL_RANK,
     SEPARATE_STDERR,
+    RESTARTS_ASKED,
     AUTO_RESUME,
     REQUIRE_RESUME,
     STOP_IF_DIFFERENT,
