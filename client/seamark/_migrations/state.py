@@ -96,6 +96,8 @@ def _position(stored: tuple[Any, ...]) -> tuple[Any, ...]:
     # 0.3.0 saved 0 for a digest that it had not computed.
     if len(stored) <= _POSITION_FIELDS.index("draws"):
         fields["digests"] = {count: digest for count, digest in fields.get("digests", {}).items() if digest}
+    # 0.7.0 saved the time of a replay.
+    fields.pop("replay_seconds", None)
     fields["division"] = fields.get("division") or None
     if fields.get("passes"):
         count, passes = fields["passes"]
@@ -107,7 +109,7 @@ def _pass(stored: Stored) -> Stored:
     # These keys and the samplers' orders came with 0.7.0.
     if "handed before" in stored:
         return stored
-    unknown = dict.fromkeys(("handed before", "has ended", "is stream", "busy seconds"))
+    unknown = dict.fromkeys(("handed before", "has ended"))
     begin = {"orders": None} | from_bytes(stored["begin"])
     return unknown | stored | {"begin": to_bytes(begin)}
 

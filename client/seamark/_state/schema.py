@@ -66,7 +66,6 @@ class Position(NamedTuple):
         is_last_unused: whether the last batch has to be given again.
         counters: the loader's counters and private RNGs at the start of the epoch (``loaders/counters.py``).
         passes: the state of the epoch's passes over DataLoaders (``loaders/passes.py``).
-        replay_seconds: the time that loading the epoch's batches again would take; 0 if they can be skipped.
     """
 
     epoch: int = 0
@@ -82,7 +81,6 @@ class Position(NamedTuple):
     is_last_unused: bool = False
     counters: dict[str, Any] | None = None
     passes: tuple[int, dict[int, dict[str, Any]]] | None = None
-    replay_seconds: float = 0.0
 
 
 class Metadata(TypedDict, total=False):

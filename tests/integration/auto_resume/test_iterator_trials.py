@@ -88,7 +88,6 @@ def test_an_uncounted_generator_is_named_before_and_after_a_kill(trial, tmp_path
 
 
 STREAMS = """\
-import os
 from seamark._state.loaders import replay
 
 replay.LONG_REPLAY = 0.0
@@ -96,9 +95,7 @@ replay.LONG_REPLAY = 0.0
 
 class Patches(torch.utils.data.IterableDataset):
     def __iter__(self):
-        counter = os.open(f"loads-{os.environ['SEAMARK_GENERATION']}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         while True:
-            os.write(counter, b".")
             yield torch.randn(4, 4)
 
 
@@ -121,18 +118,12 @@ def write_endless(script: Path, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ENDLESS)
-def test_a_long_replay_is_announced_with_a_setting_that_works(trial, tmp_path: Path, script: Path, kind: str) -> None:
+def test_a_long_replay_is_announced_and_gives_the_same_batches(trial, tmp_path: Path, script: Path, kind: str) -> None:
     write_endless(script, kind)
     plain, out = tmp_path / "plain", tmp_path / "out"
     assert trial(plain, script, resumes=False) == 0, read(plain)
     assert trial(out, script, kill_at=161) == KILLED
     assert "has to load all of its batches so far again" in read(out)
-    can_start_over = kind != "counted generator"
-    assert ("SEAMARK_MAX_REPLAY" in read(out)) == can_start_over
-    assert trial(out, script, variables={"SEAMARK_MAX_REPLAY": "0"}) == 0, read(out)
-    loads = max(out.glob("loads-*"), key=lambda path: int(path.name[6:])).stat().st_size
-    assert (loads < 30) == can_start_over
+    assert trial(out, script) == 0, read(out)
     assert read(out, "moments").count("u") == 90
-    # The generator draws from the global RNG, which is restored. The worker of the loader gets another seed.
-    assert (read(out, "result") == read(plain, "result")) == (kind != "loader")
-    assert ("the result differs from that of an undisturbed run" in read(out)) == (kind == "loader")
+    assert read(out, "result") == read(plain, "result")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import itertools
 import weakref
 from collections.abc import Callable, Iterator, MappingView
 from typing import Any
@@ -40,9 +39,6 @@ class _Weak:
 class _Items(Epoch[Any]):
     def _new_passes(self) -> Passes:
         return Passes(is_in_snapshots=False)
-
-    def _may_count(self) -> bool:
-        return type(self._inner) in (enumerate, zip, itertools.islice)
 
     def is_at(self, position: Position) -> bool:
         """Whether the last item is that of ``position``, as far as their numbers and digests show."""

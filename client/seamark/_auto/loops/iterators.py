@@ -293,9 +293,9 @@ def _has_old_dataset(loader: Any, is_old: IsOld) -> bool:
 
 def _position_of_pass(found: Pass) -> Position:
     """Returns the position of a DataLoader's iterator whose items were not all taken by the script's ``next()``."""
-    seconds = 0.0 if found.can_skip else found.busy_seconds
-    replay.announce(found.name, seconds, can_start_over=True)
-    return Position(passes=found.packed_alone(), replay_seconds=seconds)
+    if not found.can_skip:
+        replay.announce(found.name, found.busy_seconds)
+    return Position(passes=found.packed_alone())
 
 
 def _only_pass(position: Position) -> dict[str, Any] | None:

@@ -18,18 +18,17 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from seamark._base.job_settings import MAX_REPLAY
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.passes import Passes, with_fresh_streams
+from seamark._state.loaders.passes import Passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import after_same_samples
 from seamark._state.loaders.side_effects import SideEffects
 from seamark._state.loaders.traced_batches import note_batch
-from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, may_count, unwrapped
+from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
     get_random_numbers,
@@ -123,9 +122,7 @@ class Batches[Batch]:
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
         self._resized = None
-        if self._starts_over(position, on_all_ranks):
-            self._start_over(position)
-        elif self._return_to(position, on_all_ranks):
+        if self._return_to(position, on_all_ranks):
             position = self._with_own_records() if self._resized else position
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
@@ -183,21 +180,14 @@ class Batches[Batch]:
     def position(self) -> Position:
         """Returns the position of the next batch, which `go_to` can restore."""
         self._keep_state()
-        position = self._position._replace(passes=self._passes.packed(), replay_seconds=0.0)
-        if self._passes.are_skipping or _has_state(self._loader):
-            return position
-        seconds = max([self._loading_seconds(), *(found.busy_seconds for found in self._passes)])
-        can_start_over = with_fresh_streams(position) is not None or not self._may_count()
-        replay.announce(self._name, seconds, can_start_over=can_start_over)
-        return position._replace(replay_seconds=seconds) if can_start_over else position
+        if not self._passes.are_skipping and not _has_state(self._loader):
+            seconds = max([self._loading_seconds(), *(found.busy_seconds for found in self._passes)])
+            replay.announce(self._name, seconds)
+        return self._position._replace(passes=self._passes.packed())
 
     def _loading_seconds(self) -> float:
         """Returns the time that this rank would wait for the batches of the epoch again."""
         return self._seconds
-
-    def _may_count(self) -> bool:
-        """Whether the iterator may count its items, and so must yield each of them again after a restart."""
-        return may_count(self._batches)
 
     def _keep_state(self) -> None:
         taken, states = self._position.taken, self._position.states
@@ -225,25 +215,6 @@ class Batches[Batch]:
         return f"the loader of {next((found.dataset_name for found in self._passes), own)} in {self.call}"
 
     # --- fast-forwarding -----------------------------------------------------------------------------------
-
-    def _starts_over(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
-        """Whether the user prefers fresh batches to this replay. All ranks agree, as a loader may run collectives."""
-        return MAX_REPLAY.read() is not None and on_all_ranks(replay.is_too_long(wanted.replay_seconds))
-
-    def _start_over(self, wanted: Position) -> None:
-        """Reaches the count of ``wanted`` without loading the earlier batches. The following ones are fresh."""
-        passes = with_fresh_streams(wanted)
-        fresh = wanted._replace(passes=passes, digests={})
-        self._rewind(0, None, fresh, skips=True)
-        if passes is None:
-            self._position = self._position._replace(taken=max(wanted.taken - 1, 0), random_numbers=None)
-            with self._passes.taking():
-                self._open()
-        self._advance(wanted.taken, fresh)
-        self._seconds = wanted.replay_seconds
-        digest = wanted.digests.get(wanted.taken)
-        is_same = digest is not None and digest == self._position.digests.get(wanted.taken)
-        replay.name_fresh_start(self._name, is_same=is_same)
 
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
         """Restores a position by the fastest method that reproduces the batches.

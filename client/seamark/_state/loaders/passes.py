@@ -34,8 +34,7 @@ from seamark._state.loaders.replay import ReplayProgress
 from seamark._state.loaders.samples import BATCHING, BatchForm, rescaled
 from seamark._state.loaders.traced_batches import note_batch
 from seamark._state.loaders.workers import Generators, States, Workers
-from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers, set_state, state_of
-from seamark._state.schema import Position
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
 from seamark._torch.group import world_size
@@ -327,8 +326,6 @@ class Pass:
             "orders": dict(self._orders),
             "handed before": self.handed_before,
             "has ended": self.has_ended,
-            "is stream": not self.can_skip,
-            "busy seconds": self.busy_seconds,
         }
 
     def packed_alone(self) -> Saved:
@@ -352,10 +349,7 @@ class Pass:
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved, before = saved, BatchForm.saved_in(saved)
-        is_fresh = saved is not None and "is fresh" in saved
-        if saved and is_fresh:
-            self.busy_seconds = saved["busy seconds"]
-        if skips and (self.can_skip or is_fresh) and not (before and before.is_resized_to(self.batching)):
+        if skips and self.can_skip and not (before and before.is_resized_to(self.batching)):
             # One batch is loaded first, for a stand-in.
             self._jump = range(self.handed + 1, saved["first real"] if saved else length)
 
@@ -597,21 +591,6 @@ class Passes:
         self.are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)
         self._saved, self._stand_ins, self._uses = (0, {}), {}, {}
         return all([found.arrive() for found in self]) and not self.are_kept  # noqa: C419 - each has to arrive
-
-
-def with_fresh_streams(position: Position) -> Saved | None:
-    """Returns the passes of ``position`` for a replay in which streams get new seeds, and skip their earlier batches.
-
-    Returns None if there is no pass, or if one has ended, because its number of batches is not known.
-    """
-    count, passes = position.passes or (0, {})
-    if not count or len(passes) < count:
-        return None
-    fresh = dict(passes)
-    for number, saved in passes.items():
-        if saved["is stream"]:
-            fresh[number] = saved | {"is fresh": True, "seed": mixed_seed(saved["seed"], saved["first real"], 0)}
-    return count, fresh
 
 
 def _length(sized: Any) -> int:

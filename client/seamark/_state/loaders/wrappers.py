@@ -48,11 +48,6 @@ def is_without_draws(iterator: Any) -> bool:
     return type(iterator) in WITHOUT_DRAWS or issubclass(type(iterator), WithOwnPosition)
 
 
-def may_count(iterator: object) -> bool:
-    """Whether ``iterator`` may number or limit the items of another one, as ``enumerate`` and ``islice`` do."""
-    return type(iterator) is not GeneratorType or _is_progress_bar(iterator)
-
-
 def _is_progress_bar(iterator: object) -> bool:
     bar = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
     code = getattr(getattr(bar, "__iter__", None), "__code__", None)
