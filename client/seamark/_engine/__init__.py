@@ -5,7 +5,7 @@ the script reaches its position, and runs the ``duties`` before a step, one of w
 
 ``resumable_run`` chooses where to resume from. Its subclass in ``training_run`` writes checkpoints, and stops on
 SIGTERM. ``save_schedule`` decides when a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes,
-and ``bad_steps`` keeps NaN out of snapshots.
+and ``bad_steps`` keeps NaN out of snapshots. ``anchors`` keeps one from the start of an epoch.
 
 ``intervals`` computes the snapshot interval, ``pacing`` converts it to steps, and ``step_clock`` supplies timings to
 both. ``stalls`` detects ranks whose loops differ in length. ``trainings`` identifies which run of a job a call refers

@@ -63,6 +63,7 @@ def drop_if_newest(location: str, step: int) -> None:
 
 
 def _drop_others(directory: StateDirectory, kept: set[int], steps: Sequence[int]) -> None:
+    directory.drop_anchors()
     if directory.has_manifests:
         archive = Archive(directory.store)
         archive.delete([each for each in {*archive.published(), *archive.begun()} if each.step not in kept])

@@ -244,6 +244,17 @@ class Lifecycle:
         """Reports that a loop begins inside the outermost one."""
         self._duties.has_new_loop, self.wake_at = True, 0
 
+    def expect_epochs(self) -> None:
+        """Reports that the adapter will report `epoch_begins`, so that the run gets anchors."""
+        run, anchors = self.run, self.run.snapshots.anchors
+        anchors.expect_epochs()
+        self._state.begins_epoch = lambda: anchors.begins_epoch(run.step)
+
+    def epoch_begins(self) -> None:
+        """Reports, between two steps, that the next one is the first of an epoch."""
+        if self.is_stepping and not self.run.is_in_step:
+            self.run.snapshots.anchors.note_epoch(self.run.step)
+
     def code_reruns(self) -> None:
         """Reports that code before the saved position is about to run with the saved weights."""
         self._report(LoopEvent.CODE_RERUNS)

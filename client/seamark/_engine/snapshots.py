@@ -17,6 +17,7 @@ import torch
 
 from seamark._base.aborts import StoppedAsDifferent
 from seamark._base.job_settings import CALM_VOTE_EVERY
+from seamark._engine.anchors import Anchors
 from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuard
 from seamark._engine.bell import PATIENCE, Bell, Promise, Rounds
 from seamark._engine.pacing import NEVER, VOTE_EVERY, StepPlan
@@ -26,6 +27,7 @@ from seamark._state.loop_state import LoopState
 from seamark._state.trained import stable_entries, trained_tensors
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.host_plan import warning_of_time
+from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.packing import Packed
 from seamark._storage.memory.retention import Vote
@@ -73,6 +75,7 @@ class Snapshots:
 
     Attributes:
         voting: the thread that holds the votes.
+        anchors: keeps a snapshot from the start of an epoch on the disk.
         failed_step: the step at which the previous attempt failed. It gets a snapshot, so no step is repeated twice.
         last_step: the latest step at which the ranks attempted a snapshot.
         voted_at: the step before which the latest vote began.
@@ -101,6 +104,9 @@ class Snapshots:
         self.next_save_step = NEVER
         """The step at which the next checkpoint is due, if the schedule counts steps."""
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
+        self.anchors = Anchors(disk, clock.pacing)
+        self._writes_checkpoint = False
+        """Whether the latest write has a checkpoint, and not only an anchor."""
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
         self._position = position
@@ -247,7 +253,8 @@ class Snapshots:
             self._clock.before_vote(step, state.batches_left() if state else None)
             self._warn_of_plan()
             self._name_cost()
-        is_due = not self.holds and (self.is_planned(step) or self._is_wanted_for_disk(last))
+        is_for_disk = self._is_wanted_for_disk(last) or step == self.anchors.planned_step
+        is_due = not self.holds and (self.is_planned(step) or is_for_disk)
         is_wanted = is_due and (not memory.is_full or self.guard.needs(step))
         own = own._replace(waits=is_due and not is_wanted and self._pacing.is_overdue)
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
@@ -263,6 +270,7 @@ class Snapshots:
                 self._pacing.is_provisional = is_crowded
         if not own.loop_ends:
             own = self._with_plan(step, own, has_snapshot=is_wanted)
+        own = self.anchors.vote(step, own)
         own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))
         is_left, is_bad = self._is_overlapped(), check is not None and self.guard.knows_of_bad(check)
         gradient, follower = self.guard.scan_gradient(), self.follower and self.follower()
@@ -338,6 +346,9 @@ class Snapshots:
                 pacing.is_asked, next_vote = True, following
         if vote.leaves or self._is_wanted_for_disk(vote):
             next_vote = following
+        self.anchors.follow(step, vote._replace(wants_anchor=vote.wants_anchor and memory.has_room))
+        next_vote = min(next_vote, self.anchors.planned_step)
+        next_snapshot = min(next_snapshot, self.anchors.planned_step)
         if memory.needs_plan:
             # That snapshot begins with another collective, which must not meet the vote of a rank whose loop has ended.
             next_vote = min(next_vote, next_snapshot - 1)
@@ -452,9 +463,21 @@ class Snapshots:
             )
         ):
             vote = vote._replace(missing=world_size())
-        if (snapshot := memory.follow(step, vote)) and self._disk:
-            self._disk.begin_snapshot(step, snapshot, memory.group)
-        elif memory.kept.writing and self._disk:
+        if snapshot := memory.follow(step, vote, is_anchor=self.anchors.is_saved_by(vote)):
+            self._begin_writes(step, snapshot, vote)
+        elif memory.kept.writing and self._writes_checkpoint and self._disk:
             self._disk.note_writing()
         memory.free_unused()
         return vote
+
+    def _begin_writes(self, step: int, snapshot: SnapshotView, vote: Vote) -> None:
+        """Starts saving a snapshot as a checkpoint, as the anchor, or as both."""
+        disk, memory = self._disk, self.memory
+        if disk is None:
+            return
+        self._writes_checkpoint = bool(vote.disk_is_due)
+        checkpoint = disk.prepare_snapshot(step, snapshot, memory.group) if vote.disk_is_due else None
+        anchor = None
+        if self.anchors.is_saved_by(vote) and memory.room:
+            anchor = self.anchors.prepare(step, snapshot, memory.room.state, memory.group)
+        disk.begin_writes(checkpoint, anchor)

@@ -189,6 +189,8 @@ class Metadata(TypedDict, total=False):
     """The fields of this rank's latest ``StepSize``, by which a later job notices another global batch size."""
     resting_loaders: dict[str, Any]
     """The state of the loaders that a trainer holds besides that of its training (``loaders/resting.py``)."""
+    begins_epoch: bool
+    """Whether the state is from the start of an epoch, as an anchor is."""
     has_drill: bool
     """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 

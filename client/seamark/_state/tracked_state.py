@@ -91,6 +91,8 @@ class TrackedState(LoopState):
         self.step_meter = StepMeter()
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
+        self.begins_epoch: Callable[[], bool] = bool
+        """Returns whether the next step is the first of an epoch."""
         watch_loaders()
         self.whole = whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
         """Objects that the packed state covers completely, keyed by id. Variable tracking skips them."""
@@ -199,6 +201,8 @@ class TrackedState(LoopState):
             packed |= entries(step_size=tuple(self.step_meter.latest))
         if self.concession:
             packed |= entries(concession=self.concession)
+        if self.begins_epoch():
+            packed |= entries(begins_epoch=True)
         if self.has_drill:
             packed |= entries(has_drill=True)
         return self.unchanged.left_out_of(packed) | self._position()

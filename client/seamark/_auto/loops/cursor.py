@@ -87,6 +87,7 @@ class Cursor:
             self.state, max_overhead=max_overhead, built=built, check=check, duties=[self._name_iterators]
         )
         self._is_of_earlier_run = lifecycle.pending is not None and lifecycle.run.continues_earlier_run
+        lifecycle.expect_epochs()
         lifecycle.loop_entered()
         if pending := lifecycle.pending:
             if site := pending.saved.get("loop_without_optimizer"):

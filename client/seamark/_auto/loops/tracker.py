@@ -350,6 +350,8 @@ class Tracker:
         if self._has_updated:
             self._has_updated = self._has_voted = False
             lifecycle.step_ended()
+            if level.has_inner:
+                lifecycle.epoch_begins()
             lifecycle.step_begins()
         elif level.items.taken > 1 and not level.has_inner:
             cursor.state.gradients.keep_all()

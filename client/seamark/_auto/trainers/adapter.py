@@ -249,6 +249,7 @@ class TrainerAdapter:
                 "nothing that recent. Values that the checkpoint lacks, such as the mean loss, may differ"
             )
         self._state, state.epoch = state, self._position.present_epoch
+        self.lifecycle.expect_epochs()
         self.lifecycle.loop_entered()
         state.keep_variables(Variables(baseline := _baseline_of(state, self._attributes, managed)))
         script_handlers.WATCHERS.add(baseline)
@@ -319,6 +320,7 @@ class TrainerAdapter:
 
         Report ``step_begins`` after fetching the first batch of a step. That batch is yielded again after a failure.
         """
+        self.lifecycle.epoch_begins()
         self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
         batches.restore_data = functools.partial(self.load, is_last=False)
         again = self.lifecycle.pending.go_to_batch(batches, "the trainer") if self.lifecycle.pending else []

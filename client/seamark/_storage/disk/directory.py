@@ -96,6 +96,9 @@ class Directory(StateDirectory):
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
 
+    def drop_anchors(self) -> None:
+        shutil.rmtree(self.of_anchors, ignore_errors=True)
+
     def of(self, part: Shard) -> Path:
         """Returns the directory that holds the checkpoints of ``part``."""
         return self.path / name_of_part(part)

@@ -178,7 +178,7 @@ class DiskStorage(Storage):
         if self.has_gone_back:
             return None
         (directory := self._directory).look_together()
-        saved = directory.snapshot_steps().union(*map(directory.steps, directory.parts()))
+        saved = directory.all_steps()
         reader, given_up = StateReader(directory, list(self._shards)), 0
         for step in sorted(set().union(*gather(saved)), reverse=True):
             if step in steps and (found := reader.read_newest(template, only=step)):
@@ -313,8 +313,8 @@ class DiskStorage(Storage):
 
     # --- in the background ---------------------------------------------------------------------------------
 
-    def begin_snapshot(self, step: int, snapshot: SnapshotView, group: Any) -> None:
-        """Starts saving a snapshot as a checkpoint in the background.
+    def prepare_snapshot(self, step: int, snapshot: SnapshotView, group: Any) -> Callable[[], None] | None:
+        """Returns the function that saves a snapshot as a checkpoint, or None if this rank has nothing to write.
 
         No other write may be in progress. The ranks communicate in ``group``.
         """
@@ -332,9 +332,21 @@ class DiskStorage(Storage):
             if part:
                 part()
 
-        if part or (outputs and outputs.leads):
-            self._unreported = step
-            self._writer.start(write)
+        if not (part or (outputs and outputs.leads)):
+            return None
+        self._unreported = step
+        return write
+
+    def begin_writes(self, *writes: Callable[[], None] | None) -> None:
+        """Starts results of `prepare_snapshot` in the background, one after the other."""
+
+        def write_all() -> None:
+            for write in filter(None, writes):
+                write()
+                self._unreported = None
+
+        if any(writes):
+            self._writer.start(write_all)
 
     def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
         """Starts a background checkpoint of a state whose parts are already known.

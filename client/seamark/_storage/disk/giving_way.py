@@ -41,7 +41,10 @@ def write_within_room(
     except CheckpointError as error:
         # The free space of a disk does not show a quota.
         is_full = getattr(error.__cause__, "errno", None) in NO_ROOM
-        if not (is_full and _remove_all_older(directory, _newest_before(directory, step, complete))):
+        if not is_full:
+            raise
+        had_anchor = _remove_anchor(directory)
+        if not (_remove_all_older(directory, _newest_before(directory, step, complete)) or had_anchor):
             raise
         write()
     # Of a sharded checkpoint, the rank that finishes last removes the one that it replaces.
@@ -72,7 +75,8 @@ def make_room_for_script(directory: StateDirectory, path: str, *, has_failed: bo
             known.
     """
     place, newest = str(directory.path), newest_step(directory)
-    if has_failed and _remove_all_older(directory, newest):
+    had_anchor = _remove_anchor(directory)
+    if has_failed and (_remove_all_older(directory, newest) or had_anchor):
         return True
     # The save begins by truncating the file.
     free = (0 if has_failed else free_bytes(place)) + sum(sizes_on_disk_of(place, [path]))
@@ -81,7 +85,7 @@ def make_room_for_script(directory: StateDirectory, path: str, *, has_failed: bo
     _remove(directory, removal, newest)
     if removal.older:
         _tell_of_removal(directory)
-    return bool(removal.older) or removal.newest
+    return bool(removal.older) or removal.newest or had_anchor
 
 
 def _prepare(directory: StateDirectory, step: int, size: int, complete: int | None) -> int:
@@ -92,6 +96,8 @@ def _prepare(directory: StateDirectory, step: int, size: int, complete: int | No
     if has_plenty(free, size, script):
         return directory.kept
     SHORT_OF_ROOM.add(place)
+    if _remove_anchor(directory):
+        free = free_bytes(place)
     # Other ranks may have begun to write this step.
     begun = (path for files in (".pt*", "_*/rank-*") for path in Path(place).glob(f"**/step_{step:08d}{files}"))
     free += sum(sizes_on_disk_of(place, map(str, begun)))
@@ -127,6 +133,14 @@ def _measure(directory: StateDirectory, newest: int | None) -> DiskSpace:
     # Hosts with disks of their own would be left with parts of a step that nobody can complete.
     is_fixed = newest in pinned or newest != newest_step(directory)
     return DiskSpace(older=older, newest=sizes[newest], is_newest_fixed=is_fixed)
+
+
+def _remove_anchor(directory: StateDirectory) -> bool:
+    """Removes the anchor, which gives way before any checkpoint, and returns whether there was one."""
+    exists = Path(directory.of_anchors).exists()
+    if exists:
+        directory.drop_anchors()
+    return exists
 
 
 def _remove_all_older(directory: StateDirectory, newest: int | None) -> bool:

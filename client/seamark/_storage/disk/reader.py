@@ -271,7 +271,7 @@ class StateReader:
 
 def newest_step(directory: StateDirectory) -> int | None:
     """Returns the latest step with a complete checkpoint, as far as this rank can tell without reading tensors."""
-    steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
+    steps = sorted(directory.all_steps(), reverse=True)
     proven = directory.complete_steps()
     return next(
         (at for at in steps if at in proven or snapshot_of_step(directory, at) or parts_of_step(directory, at)), None

@@ -29,7 +29,7 @@ def roll_back(directory: StateDirectory, reader: StateReader, template: Template
         )
         return None
     if (found := reader.read_newest(template, only=step)) is None:
-        steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
+        steps = sorted(directory.all_steps(), reverse=True)
         others = (
             f"It has files of the steps {listed(map(str, steps))}"
             if steps
@@ -50,13 +50,15 @@ def read_parent(location: str, step: int, shards: Sequence[Shard], template: Tem
 
 
 def drop_later(directory: StateDirectory, step: int) -> None:
-    """Deletes the checkpoints after ``step``.
+    """Deletes the checkpoints and the anchor after ``step``.
 
     Call it on all ranks once the script has accepted the state.
     """
     # Hosts may have disks of their own.
     if own_rank() == 0 or not directory.has_manifests:
         directory.drop_after(step)
+        if min(open_directory(directory.of_anchors).all_steps(), default=step) > step:
+            directory.drop_anchors()
     barrier()
 
 

@@ -20,6 +20,9 @@ from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import HasSnapshot
 from seamark._storage.memory.retention import Version
 
+ANCHORS = "anchor"
+"""The subfolder for the anchor, which has the layout of a checkpoint directory."""
+
 
 class SavedFile(NamedTuple):
     """One file of a regular or emergency checkpoint, with its size in bytes and its Unix modification time."""
@@ -122,6 +125,20 @@ class StateDirectory(abc.ABC):
     @abc.abstractmethod
     def drop_after(self, step: int) -> None:
         """Removes all checkpoints later than ``step``."""
+
+    @property
+    def of_anchors(self) -> str:
+        """The location of the subfolder for the anchor."""
+        return f"{self.path}/{ANCHORS}"
+
+    def drop_anchors(self) -> None:
+        """Removes the anchor, ignoring errors."""
+        with contextlib.suppress(OSError):
+            self.store.delete_folder(ANCHORS)
+
+    def all_steps(self) -> set[int]:
+        """Returns the steps that have a file in any format, complete or not."""
+        return self.snapshot_steps().union(*map(self.steps, self.parts()))
 
     def complete_steps(self) -> set[int]:
         """The steps that manifests prove to have been saved completely."""

@@ -389,17 +389,18 @@ class MemoryStorage(Storage):
             unready=self.slots.are_being_made,
         )
 
-    def follow(self, step: int, vote: Vote) -> SnapshotView | None:
+    def follow(self, step: int, vote: Vote, *, is_anchor: bool = False) -> SnapshotView | None:
         """Updates the kept snapshots and starts replication, according to the summed votes.
 
-        Returns the snapshot if it should now be saved as a checkpoint.
+        Returns the snapshot if it should now be saved: as a checkpoint, or because it ``is_anchor``.
         """
         self.needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
         version = self._version(step)
         wants_another = bool(vote.waits) and self._sizing.want_another()
         if wants_another or vote.needs_room:
             self._adopt(self._sizing.agree(self.group))
-        self.kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
+        saving = vote._replace(disk_is_due=True) if is_anchor else vote
+        self.kept = self.kept.after(saving, version, mirrors=bool(self._room and self._room.mirrors))
         if self._room:
             self._adopt(self._room)
         kept = self.kept
@@ -414,7 +415,7 @@ class MemoryStorage(Storage):
             self._begin_mirror(self.slots.having(version), {*filter(None, [kept.mirrored])} - {version})
         if kept.writing != version or vote.writing:
             return None
-        self.wants_checkpoint = False
+        self.wants_checkpoint &= not vote.disk_is_due
         return self._view(version)
 
     def view(self, step: int) -> SnapshotView | None:

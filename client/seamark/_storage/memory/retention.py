@@ -45,6 +45,9 @@ class Vote(NamedTuple):
         resting: the rank's next replication is not due yet.
         writing: the rank is still writing a checkpoint.
         disk_is_due: a checkpoint is due.
+        wants_anchor: an anchor is due.
+        begins_epoch: the step is the first of an epoch.
+        next_epoch: the step at which rank 0 expects the next epoch.
         accumulates: the rank is accumulating gradients, so the state could not be resharded.
         hidden: the rank's state can't be read in the middle of this step, so the next step should get the snapshot.
         asks: the rank requests a snapshot soon, because the script saved a checkpoint or a gradient contains NaN.
@@ -77,6 +80,9 @@ class Vote(NamedTuple):
     resting: int = 0
     writing: int = 0
     disk_is_due: int = 0
+    wants_anchor: int = 0
+    begins_epoch: int = 0
+    next_epoch: int = 0
     accumulates: int = 0
     hidden: int = 0
     asks: int = 0
