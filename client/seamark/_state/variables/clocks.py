@@ -37,13 +37,20 @@ class ClockReadings:
 
     def packed(self) -> list[tuple[Any, ...]]:
         """Returns the path, initial value and current age of each clock reading."""
+        return [
+            ((*holder.node.path, key), first, clock() - value)
+            for (holder, key, first, clock), value in zip(self._readings, self.values(), strict=True)
+            if value is not None
+        ]
+
+    def values(self) -> tuple[float | None, ...]:
+        """Returns the present value of each clock reading, or None if the script has put something else there."""
         scopes, found = self._baseline.variables() if self._readings else {}, []
-        for holder, key, first, clock in self._readings:
+        for holder, key, _, _ in self._readings:
             node = holder.node
             values = kinds.contents(node.get(), holder.part) if node.parent else scopes.get(node.path[0], {})
-            if type(value := values.get(key)) is float:
-                found.append(((*node.path, key), first, clock() - value))
-        return found
+            found.append(value if type(value := values.get(key)) is float else None)
+        return tuple(found)
 
     def load(self, packed: Sequence[tuple[Any, ...]]) -> None:
         """Restores the age of each clock reading.
