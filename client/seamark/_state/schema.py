@@ -66,6 +66,7 @@ class Position(NamedTuple):
         is_last_unused: whether the last batch has to be given again.
         counters: the loader's counters and private RNGs at the start of the epoch (``loaders/counters.py``).
         passes: the state of the epoch's passes over DataLoaders (``loaders/passes.py``).
+        keeps_batches: whether the iterable repeats earlier batches that no pass knows to be kept.
     """
 
     epoch: int = 0
@@ -81,6 +82,7 @@ class Position(NamedTuple):
     is_last_unused: bool = False
     counters: dict[str, Any] | None = None
     passes: tuple[int, dict[int, dict[str, Any]]] | None = None
+    keeps_batches: bool = False
 
 
 class Metadata(TypedDict, total=False):

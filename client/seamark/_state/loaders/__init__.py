@@ -3,7 +3,7 @@
 ``batches`` tracks any iterable, and ``positions`` holds the positions of all ranks. ``passes`` tracks the DataLoaders
 underlying an iterable, with their ``workers``, ``counters`` and ``orders``. ``process_loaders`` covers the loaders
 that are not part of a position. ``wrappers`` finds the iterator inside of a progress bar.
-``side_effects`` undoes what a generator notes for each batch.
+``kept`` repeats the batches that a wrapper caches. ``side_effects`` undoes what a generator notes for each batch.
 ``samples`` converts a position to another batch size, which ``resizing`` makes known.
 ``resting`` saves a trainer's loaders between their passes. ``traced_batches`` passes batches to the check of a resume.
 """

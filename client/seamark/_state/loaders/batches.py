@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import itertools
 import operator
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -28,7 +27,7 @@ from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import after_same_samples
 from seamark._state.loaders.side_effects import SideEffects
 from seamark._state.loaders.traced_batches import note_batch
-from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, unwrapped
+from seamark._state.loaders.wrappers import WITHOUT_DRAWS, is_without_draws, sources_of_cycles, unwrapped
 from seamark._state.random_numbers import (
     drawn_from,
     get_random_numbers,
@@ -38,6 +37,7 @@ from seamark._state.random_numbers import (
 )
 from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
+from seamark._torch.data_loader import watcher_of
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
 
@@ -62,6 +62,8 @@ class Batches[Batch]:
     """Whether `go_to` tells the user that it has converted the position to another batch size."""
     restore_data: Callable[[], object] | None = None
     """Gives the dataset its saved state. `go_to` calls it once, if the batches differ without it."""
+    lost = ""
+    """What `go_to` could not restore, as a noun phrase."""
     _resized: Position | None = None
     """The result of that conversion, if the latest `go_to` has made one."""
     _is_last_unused = False
@@ -126,12 +128,7 @@ class Batches[Batch]:
             position = self._with_own_records() if self._resized else position
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
-                note_lost(f"the batches that {self._name} keeps")
-                tell_user(
-                    f"{self._name} keeps its batches, as itertools.cycle does, and they were reloaded with a "
-                    "different RNG state than before the restart: when they are reused, the result differs from that "
-                    "of an undisturbed run. To avoid that, make a new pass over the data in each epoch"
-                )
+                self._note_lost(f"the random numbers of the batches that {self._name} keeps and repeats")
         if before:
             put_back_random_numbers(before)
 
@@ -219,11 +216,11 @@ class Batches[Batch]:
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
         """Restores a position by the fastest method that reproduces the batches.
 
-        If the batches still differ after all methods, warns and returns False.
+        If the batches still differ after all methods, notes the loss and returns False.
         """
         states, has_state = wanted.states, _has_state(self._loader) and wanted.taken > 0
         near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
-        self._keeps_batches |= type(self._inner) is itertools.cycle
+        self._keeps_batches |= wanted.keeps_batches
         may_skip = bool(wanted.passes) and not near and not self._keeps_batches
         reaches = functools.partial(self._reaches, wanted)
         is_same = reaches(wanted.taken, (near, states[near] if near else None), skips=may_skip)
@@ -256,12 +253,12 @@ class Batches[Batch]:
             skips = may_skip and not self._keeps_batches
             is_same = reaches(wanted.taken, (near, states.get(near)), skips=skips, is_last=True)
         if not is_same:
-            note_lost(f"the position of {name}")
-            tell_user(
-                f"{name} gives other batches than before the restart: the result differs from that of an undisturbed "
-                f"run, and samples of this epoch may be repeated or left out. To avoid that, {self._cure(wanted)}"
-            )
+            self._note_lost(f"the position of {name}")
         return False
+
+    def _note_lost(self, what: str) -> None:
+        self.lost = what
+        note_lost(what)
 
     def _reaches(
         self, wanted: Position, until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False
@@ -288,22 +285,6 @@ class Batches[Batch]:
         if not all(found.can_begin_again for found in self._passes):
             return False
         return getattr(self._loader, "can_begin_again", not isinstance(self._loader, Iterator)) is True
-
-    def _cure(self, wanted: Position) -> str:
-        if not all(found.is_in_order for found in self._passes):
-            return "leave out in_order=False"
-        if not all(found.can_begin_again for found in self._passes):
-            return "load without workers: the workers had kept their own copy of the data set since the first epoch"
-        if any(found.is_persistent for found in self._passes) or getattr(self._loader, "persistent_workers", False):
-            return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
-        if self._seed is None and self.call.startswith("live"):
-            return "leave out seed=None in call.live()"
-        if len(wanted.draws) >= COMPARED:
-            return "shuffle only at the start of an epoch, or with a generator that is an attribute of the sampler"
-        return (
-            "make a new pass over the same data in each epoch, seed all generators, load in no other thread, and "
-            "don't let the loader draw from what the training changes, such as the weights or a replay buffer"
-        )
 
     def _rewind(self, taken: int, state: Any, wanted: Position, *, skips: bool) -> None:
         """Loads the ``state`` that the loader had after ``taken`` batches. With None, the epoch starts over."""
@@ -450,6 +431,8 @@ class Batches[Batch]:
         if self._serves_each_step and STEPS.is_observed and taken > 1 and taken - 1 not in before.digests:
             # Otherwise a restart would load all batches since the snapshot before.
             self._keep_state()
+        if taken == 1 and (_has_unrecorded_cycle(self._batches) or _has_unrecorded_cycle(self._inner)):
+            self._noted = self._noted._replace(keeps_batches=True)
         if taken == 1 and self._seed is None:
             inner = unwrapped(self._batches)
             self._is_plain, self._wraps_builtin = self._passes.is_plain(inner), is_without_draws(inner)
@@ -607,6 +590,15 @@ class Epoch[Batch](Batches[Batch]):
 
     def _set_epoch(self, epoch: int) -> None:
         """Does nothing: the script calls the sampler's ``set_epoch`` itself, as it would without Seamark."""
+
+
+def _has_unrecorded_cycle(iterator: object) -> bool:
+    """Whether an ``itertools.cycle`` in ``iterator`` keeps items that may be random, and that no pass has recorded."""
+    for source in sources_of_cycles(iterator):
+        found = watcher_of(source)
+        if not is_without_draws(source) and not (found and found.kept.are_kept()):
+            return True
+    return False
 
 
 def _first_after_lost_draws(position: Position) -> int:

@@ -5,6 +5,7 @@ The DataLoaders underlying an iterable are identified as those that run while a 
 To fast-forward, a loader loads its first batch and returns it repeatedly as a placeholder ("stand-in") for the
 following batches, so that every wrapper counts as it did before. Meanwhile the sampler's indices are discarded. The
 last batches are really loaded, after the workers have received the RNG state that they had before those batches.
+Nothing is skipped if a wrapper keeps the batches (``kept``).
 
 A pass is saved as its beginning and its number of batches, wherever the script has begun it. If a new process has
 another pass in its place, such as the one that its setup code has begun, that iterator begins the saved pass instead.
@@ -29,6 +30,7 @@ from torch.utils.data import IterableDataset
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
+from seamark._state.loaders.kept import KeptBatches
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
 from seamark._state.loaders.samples import BATCHING, BatchForm, rescaled
@@ -123,6 +125,7 @@ class Pass:
         self.is_in_order = getattr(loader, "in_order", True)
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
+        self.kept = KeptBatches(has_workers=bool(workers.count))
         self.handed = self.handed_before = self.first_real = self._issued = self.seed = 0
         self.busy_seconds, self.has_ended = 0.0, False
         self.owner: Callable[[], Passes | None] = lambda: None
@@ -182,7 +185,9 @@ class Pass:
             return passes.stand_in(self.kind)
         began = 0.0 if self.can_skip or self.workers.count else time.perf_counter()
         try:
-            batch = original(iterator)
+            if self._saved and (drawn := self._saved.get("kept", {}).get(self.handed)):
+                put_back_random_numbers(from_bytes(drawn))
+            batch = self.kept.load(self.handed, original, iterator) if self.kept.is_possible else original(iterator)
         except StopIteration:
             self.has_ended = True
             raise
@@ -318,7 +323,8 @@ class Pass:
     def packed(self) -> dict[str, Any]:
         """Returns the state of this pass as plain data."""
         self._packed_begin = self._packed_begin or to_bytes(self._begin)
-        return {
+        kept = {"kept": dict(self.kept.draws)} if self.kept.are_kept() else {}
+        return kept | {
             "begin": self._packed_begin,
             "seed": self.seed,
             "first real": self.first_real,
@@ -349,7 +355,8 @@ class Pass:
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved, before = saved, BatchForm.saved_in(saved)
-        if skips and self.can_skip and not (before and before.is_resized_to(self.batching)):
+        needs_each_batch = saved is not None and "kept" in saved
+        if skips and self.can_skip and not needs_each_batch and not (before and before.is_resized_to(self.batching)):
             # One batch is loaded first, for a stand-in.
             self._jump = range(self.handed + 1, saved["first real"] if saved else length)
 
@@ -372,6 +379,7 @@ class Pass:
         gap = range(self._issued, self._jump.stop)
         if self._issued in self._jump and len(gap) >= FEWEST_SKIPPED:
             data_loader.pass_over_indices(iterator, len(gap), gap.stop)
+            self.kept.give_up()
             self._skipped_earlier += len(self._gap)
             self._gap, self._issued, self.first_real = gap, gap.stop, gap.stop
             self._generators, self._later, self._orders = dict(self._saved["generators"] if self._saved else {}), {}, {}
@@ -397,6 +405,8 @@ class Passes:
     def __init__(self, *, is_in_snapshots: bool = True) -> None:
         self._count, self.is_in_snapshots = 0, is_in_snapshots
         self._open: dict[int, tuple[Pass, weakref.ref[Any]]] = {}
+        self._kept: dict[int, Pass] = {}
+        """The passes that have ended, and whose batches the iterable may still hand out."""
         self._only: Pass | None = None
         """The open pass, if there is exactly one."""
         self._saved: Saved = 0, {}
@@ -478,7 +488,12 @@ class Passes:
         if (found.has_ended or data_loader.watcher_of(iterator()) is not found) and found.is_used_up():
             self._note_ahead(found)
             del self._open[number]
+            self._kept[number] = found
+            self._drop_unkept()
             self._note_only()
+
+    def _drop_unkept(self) -> None:
+        self._kept = {number: found for number, found in self._kept.items() if found.kept.are_kept()}
 
     def _note_ahead(self, found: Pass) -> None:
         self._aheads[found.kind] = max(found._first_take - 1, found.inherited_ahead)
@@ -538,8 +553,10 @@ class Passes:
         return {n: found.measured_batching()._replace(is_uniform=is_uniform) for n, (found, _) in self._open.items()}
 
     def packed(self) -> Saved | None:
-        """Returns the open passes as plain data, or None if the iterable has not used a DataLoader."""
+        """Returns the passes in use as plain data, or None if the iterable has not used a DataLoader."""
         packed = {n: self._open[n][0].packed() | {BATCHING: tuple(each)} for n, each in self.batchings().items()}
+        self._drop_unkept()
+        packed |= {number: found.packed() for number, found in self._kept.items()}
         return (self._count, packed) if self._count else None
 
     # --- fast-forwarding -----------------------------------------------------------------------------------

@@ -94,6 +94,9 @@ class Positions:
         position, behind = self._find(step, number, division)
         position = fitted(position, loader, division)._replace(rank=self._rank)
         batches = Batches(loader, position, seed, self._rank, on_all_ranks)
+        if batches.lost:
+            # No resume is checked or repeated under call.live().
+            tell_user(f"the restart has lost {batches.lost}, so its batches differ from those of an undisturbed run")
         batches.skip(behind)
         # The state may be saved before the next commit.
         self._known.setdefault(step, [])[number : number + 1] = [batches.position()]

@@ -113,7 +113,9 @@ def after_same_samples(position: Position, passes: Mapping[int, BatchForm], plac
     Call it after the iterable's first item. ``place`` names the iterable in the text. Returns None if nothing has
     changed, or if the position does not tell how many samples its items had.
     """
-    count, saved = position.passes or (0, {})
+    count, in_use = position.passes or (0, {})
+    # A pass has no batching once it is only saved for the batches that a wrapper keeps.
+    saved = {number: each for number, each in in_use.items() if BATCHING in each or "kept" not in each}
     ended = count - len(saved)
     pairs = {}
     for number, saved_pass in saved.items():

@@ -48,6 +48,18 @@ def is_without_draws(iterator: Any) -> bool:
     return type(iterator) in WITHOUT_DRAWS or issubclass(type(iterator), WithOwnPosition)
 
 
+def sources_of_cycles(iterator: object) -> Iterator[object]:
+    """Yields the iterator from which each ``itertools.cycle`` inside of ``iterator`` is still taking its items."""
+    kind = type(iterator)
+    if kind is itertools.cycle:
+        yield from (inner for inner in gc.get_referents(iterator) if issubclass(type(inner), Iterator))
+    elif kind.__module__ == "itertools" or kind in (enumerate, zip, map, filter) or _is_progress_bar(iterator):
+        for inner in gc.get_referents(iterator):
+            # zip and map have their iterators in a tuple.
+            for each in inner if type(inner) is tuple else [inner]:
+                yield from sources_of_cycles(each)
+
+
 def _is_progress_bar(iterator: object) -> bool:
     bar = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
     code = getattr(getattr(bar, "__iter__", None), "__code__", None)

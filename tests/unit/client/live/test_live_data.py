@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 from seamark._migrations.state import upgrade
+from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.positions import Division, Positions, fitted
@@ -239,9 +240,10 @@ REPLAYED = {
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("make", REPLAYED.values(), ids=REPLAYED)
 def test_a_loader_whose_state_does_not_restore_its_batches_is_replayed(make, caplog) -> None:
+    forget_losses()
     assert run(make, 45, 2, 11, 19, 20, 21, 33) == run(make, 45)
     assert "does not restore its batches" in caplog.text
-    assert "other batches" not in caplog.text
+    assert not known_losses()
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -258,20 +260,20 @@ def test_a_loader_with_a_good_state_loads_only_a_few_batches_again(caplog) -> No
 
 
 DIFFERENT = {
-    "persistent_workers=False": lambda: DataLoader(
+    "persistent worker": lambda: DataLoader(
         Counting(1), 2, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
     ),
-    "seed all generators": lambda: DataLoader(Counting(1), 2),
-    "the same data in each epoch": lambda: StatefulDataLoader(Counting(None), 2),
+    "hidden count": lambda: DataLoader(Counting(1), 2),
+    "unseeded": lambda: StatefulDataLoader(Counting(None), 2),
 }
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize(("cure", "make"), DIFFERENT.items(), ids=DIFFERENT)
-def test_a_loader_that_gives_other_batches_after_a_fault_is_named(cure: str, make, caplog) -> None:
+@pytest.mark.parametrize("make", DIFFERENT.values(), ids=DIFFERENT)
+def test_a_loader_that_gives_other_batches_after_a_fault_is_a_known_loss(make) -> None:
+    forget_losses()
     run(make, 36, 35)
-    assert "gives other batches than before the restart" in caplog.text
-    assert cure in caplog.text
+    assert known_losses() == ("the position of the loader of Counting in live.data()",)
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampl
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from seamark._auto.adapters.user_changes import about_step_size
+from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
@@ -229,11 +230,12 @@ def test_an_order_that_may_depend_on_the_size_is_named(make, told) -> None:
     assert ["samples may be repeated or left out" in text for text in told] == [True]
 
 
-def test_a_position_of_an_earlier_release_still_says_that_the_batches_differ(told) -> None:
+def test_a_position_of_an_earlier_release_still_says_that_the_batches_differ() -> None:
+    forget_losses()
     position, _ = first_run(Header(shuffled, 6), 96)
     del position.passes[1][0][BATCHING]
     resumed(Header(shuffled, 3), position)
-    assert "gives other batches than before the restart" in told[0]
+    assert known_losses() == ("the position of the loader of Numbers in state.epoch()",)
 
 
 def test_the_persistent_workers_of_an_evaluation_draw_no_second_seed() -> None:

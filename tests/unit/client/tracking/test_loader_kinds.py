@@ -1,4 +1,4 @@
-"""Whatever the loader and the moment of a fault: the batches and generators of an undisturbed run, or a true note."""
+"""Whatever the loader and the moment of a fault: the batches and generators of an undisturbed run, or a known loss."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 import seamark
+from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders import replay
 from seamark._state.loaders.batches import Epoch
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._worker.activity.canaries import worker_page
 from support.one_rank import new_process
 from support.proofs import size
@@ -138,6 +140,7 @@ def loader_of(case: dict):
 def train(case: dict, *, is_tracked: bool, fault_at: int = 0) -> list:
     """Returns all that the script has got from its loaders and generators."""
     new_process()
+    forget_losses()
     for set_seed in (torch.manual_seed, random.seed, np.random.seed):
         set_seed(5)
     loader, seen, steps = loader_of(case), [], queue.SimpleQueue()
@@ -175,23 +178,24 @@ def endless(loader):
         yield from loader
 
 
-def check(case: dict, caplog) -> None:
+def check(case: dict) -> None:
+    losses: list[str] = []
     for fault_at in case["faults"]:
         with pytest.raises(Fault):
             train(case, is_tracked=True, fault_at=fault_at)
-    is_same = train(case, is_tracked=True) == train(case, is_tracked=False)
-    # A loop that is left early never comes to the batches that its loader has kept.
-    is_left = case["break_at"] and case["loop"] == "epoch"
-    is_told = "gives other batches" in caplog.text or ("when they are reused" in caplog.text and not is_left)
-    assert is_same != is_told, f"{case} {caplog.text}"
-    is_hard = case["data"] is WithHiddenCount or case["wrapper"] in (InAThread, Twice)
-    assert is_same or is_hard, f"{case} {caplog.text}"
+        losses += known_losses()
+    found = train(case, is_tracked=True)
+    losses += known_losses()
+    is_same = found == train(case, is_tracked=False)
+    assert is_same != bool(losses), f"{case} {losses}"
+    is_hard = case["data"] is WithHiddenCount or case["wrapper"] is InAThread
+    assert is_same or is_hard, f"{case} {losses}"
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(size(10, 400)))
-def test_any_loader_goes_on_with_the_same_batches_or_the_user_is_told(memory, caplog, seed: int) -> None:
-    check(case_of(seed), caplog)
+def test_any_loader_goes_on_with_the_same_batches_or_the_loss_is_known(memory, seed: int) -> None:
+    check(case_of(seed))
 
 
 @pytest.mark.parametrize(
@@ -202,14 +206,14 @@ def test_any_loader_goes_on_with_the_same_batches_or_the_user_is_told(memory, ca
     ],
     ids=["kept batches have drawn between the steps", "a thread has used persistent workers"],
 )
-def test_batches_that_differ_only_long_after_the_fault_are_not_overlooked(memory, caplog, given: dict) -> None:
-    check(case_of(0) | {"evaluation": None, "break_at": None, "loop": "epoch", "faults": [9]} | given, caplog)
+def test_batches_that_differ_only_long_after_the_fault_are_not_overlooked(memory, given: dict) -> None:
+    check(case_of(0) | {"evaluation": None, "break_at": None, "loop": "epoch", "faults": [9]} | given)
 
 
 @pytest.mark.parametrize("start", ["spawn", "forkserver"])
-def test_workers_that_are_not_forked_get_their_generators_too(memory, caplog, start: str) -> None:
+def test_workers_that_are_not_forked_get_their_generators_too(memory, start: str) -> None:
     plain = {"data": Augmented, "wrapper": None, "evaluation": None, "order": "shuffle", "break_at": None}
-    check(case_of(0) | plain | {"workers": 1, "persistent": True, "start": start, "faults": [20]}, caplog)
+    check(case_of(0) | plain | {"workers": 1, "persistent": True, "start": start, "faults": [20]})
 
 
 @pytest.mark.parametrize("workers", [0, 2])
@@ -225,6 +229,71 @@ def test_no_earlier_batch_is_loaded_but_the_first(workers: int, wrapper) -> None
     assert again.go_before_last(first.position(), bool) == [last]
     assert len(list(again)) == 50
     assert data.loads.value == 52
+
+
+def remembering(loader):
+    kept = []
+    for batch in loader:
+        kept.append(batch)
+        yield batch
+    while True:
+        yield from reversed(kept)
+
+
+class Beside:
+    """A short loader that is repeated beside a long one."""
+
+    def __init__(self, repeat, size: int, workers: int = 0):
+        self.repeat = repeat
+        self.few = DataLoader(Augmented(size), shuffle=True, num_workers=workers, multiprocessing_context=fork(workers))
+        self.many = DataLoader(Counted(60), shuffle=True)
+
+    def __iter__(self):
+        return zip(self.many, self.repeat(self.few), strict=False)
+
+
+def fork(workers: int) -> str | None:
+    return "fork" if workers else None
+
+
+def steps_over(epoch, count: int = 60) -> list:
+    """Returns the next batches as lists. Each step draws random numbers, as dropout does."""
+    return [
+        [part.tolist() for part in batch]
+        for batch in itertools.islice(epoch, count)
+        if torch.rand(3).sum() + random.random() + np.random.rand()
+    ]
+
+
+def rest_after_resume(make, taken: int) -> tuple[list, list, Epoch]:
+    """Returns the batches after the first ``taken`` without a fault and after one, and the resumed epoch."""
+    forget_losses()
+    first, again = Epoch(make(), 0, 0), Epoch(make(), 0, 0)
+    steps_over(first, taken)
+    position, states = first.position(), get_random_numbers()
+    wanted = steps_over(first)
+    again.go_before_last(position, bool)
+    put_back_random_numbers(states)
+    return wanted, steps_over(again), again
+
+
+@pytest.mark.parametrize("repeat", [itertools.cycle, remembering])
+@pytest.mark.parametrize(("size", "taken", "workers"), [(2, 41, 0), (13, 9, 0), (13, 40, 0), (13, 40, 1)])
+def test_the_batches_that_a_wrapper_keeps_are_loaded_as_before(repeat, size: int, taken: int, workers: int) -> None:
+    wanted, found, again = rest_after_resume(lambda: Beside(repeat, size, workers), taken)
+    assert found == wanted
+    assert not known_losses()
+    assert again.loader.many.dataset.loads.value == 60 - taken + 2
+
+
+def test_random_items_that_a_cycle_keeps_without_their_loader_are_a_known_loss() -> None:
+    def repeat(loader):
+        return itertools.cycle(batch + 1 for batch in loader)
+
+    # The last batch before the position is the first one of the cycle, which is repeated exactly.
+    wanted, found, _ = rest_after_resume(lambda: Beside(repeat, 4), 41)
+    assert found != wanted
+    assert known_losses()
 
 
 def test_the_last_batch_of_a_wrapper_that_loads_ahead_needs_no_replay(caplog) -> None:
