@@ -1,6 +1,7 @@
 """Classifies the objects of a script by what a snapshot can do with them, and reads and writes their contents.
 
-Nothing here runs code of the objects: a lazy mapping may import a whole library when it is asked for its items.
+Except for `epoch_properties`, nothing here runs code of the objects: a lazy mapping may import a whole library when it
+is asked for its items.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from seamark._base.logger_packages import is_logger_class
 from seamark._base.user_code import has_hooks, is_users_class, is_users_function
@@ -245,7 +246,17 @@ def _slots_of(kind: type) -> tuple[str, ...]:
         return ("cell_contents",)
     own = (vars(base) for base in kind.__mro__ if "__slots__" in vars(base))
     declared = (name for names in own for name, member in names.items() if type(member) is types.MemberDescriptorType)
-    return LEADING_ON.get(kind) or tuple(declared)
+    return LEADING_ON.get(kind) or (*declared, *epoch_properties(kind))
+
+
+@_by_class
+def epoch_properties(kind: type) -> tuple[str, ...]:
+    """Returns the names of a stream's settable properties with "epoch" in their name, which count as its slots.
+
+    A stream that counts epochs in its workers needs shared memory for that, as MosaicML's ``StreamingDataset`` does.
+    """
+    members = (item for base in kind.__mro__ for item in vars(base).items()) if IterableDataset in kind.__mro__ else ()
+    return tuple(name for name, member in members if "epoch" in name and type(member) is property and member.fset)
 
 
 def can_change(kind: type, part: str) -> bool:
