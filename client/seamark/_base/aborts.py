@@ -35,7 +35,7 @@ class OtherExperiment(RunRefused):
 
 
 class StoppedAsDifferent(RestartAbort):
-    """Aborts a job with ``--stop-if-different`` whose resumed run differs."""
+    """Aborts a job whose run has no way to continue exactly."""
 
 
 class BucketAbort(RestartAbort):

@@ -7,6 +7,8 @@ the script reaches its position, and runs the ``duties`` before a step, one of w
 SIGTERM. ``save_schedule`` decides when a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes,
 and ``bad_steps`` keeps NaN out of snapshots. ``anchors`` keeps one from the start of an epoch.
 
+``resume_check`` judges a resume, and ``fall_back`` finds another way to continue if it is wrong.
+
 ``intervals`` computes the snapshot interval, ``pacing`` converts it to steps, and ``step_clock`` supplies timings to
 both. ``stalls`` detects ranks whose loops differ in length. ``trainings`` identifies which run of a job a call refers
 to. ``script_saves`` removes checkpoints when the script needs their room. ``final_state`` writes what stays of a

@@ -50,6 +50,8 @@ class Duties:
         run, state = self._run, self._state
         return min(
             self._find_new_wrappers(),
+            self.check.judge_if_due(step),
+            run.descent.before_step(step),
             self._check_state_is_savable(step),
             run.vote_and_snapshot(state, seconds),
             run.begin_step(),

@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, perf_counter
 from typing import Any
@@ -31,6 +32,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
 from seamark._engine.drill import prepare_drill
 from seamark._engine.duties import Duties, Duty
+from seamark._engine.fall_back.descent import ScriptSide
 from seamark._engine.pacing import LONG_STEP, Failures
 from seamark._engine.pending_state import PendingState
 from seamark._engine.phases import STEPPING, Effect, LoopEvent, LoopPhase, transition
@@ -49,7 +51,7 @@ from seamark._worker.errors.training_errors import LatestTraining, begin_trainin
 UNEVEN = "a loop has ended on some ranks while the others are still training"
 
 
-class LoopRecord:
+class LoopRecord(ScriptSide):
     """What later attempts know about a loop besides its state. This base class, which ``track`` uses, records nothing.
 
     Attributes:
@@ -74,11 +76,6 @@ class LoopRecord:
     def how_to_change(self) -> str:
         """The sentence that says how to continue this loop's state with other settings."""
         return "For a new run, name another directory"
-
-    @property
-    def options_to_change(self) -> tuple[str, ...]:
-        """The options of ``seamark run`` that `how_to_change` suggests."""
-        return ()
 
     @property
     def as_parent(self) -> str:
@@ -156,6 +153,8 @@ class Lifecycle:
     def open(self, record: LoopRecord, entry: str) -> None:
         """Locks the run's directory and reads its record. ``entry`` names the loop in messages."""
         self._record, run = record, self.run
+        # The record may refer to a trainer, and the run outlives the loop.
+        run.script = weakref.proxy(record)
         with explained():
             run.open(record.directory, entry)
             run.may_go_back, run.parent = record.is_last_saved, record.parent

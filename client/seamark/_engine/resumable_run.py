@@ -57,6 +57,7 @@ from seamark._worker.stops.preemption import EXIT_CODE, defer_sigterm, end_at_si
 log = logging.getLogger("seamark")
 
 SAVED = "the state is saved"
+KEPT = "the state from before the resume is kept"
 
 
 class Peers(NamedTuple):
@@ -223,7 +224,9 @@ class ResumableRun:
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         with_files = self._go_back_to_files(state, loaded_step, found.step) if found else None
-        found = with_files or found
+        newest = with_files or found
+        source_of_newest = newest.source if newest else ""
+        found = self._choose_state(newest, state, loaded_step)
         if found is None and self.parent and self.parent[1]:
             found = read_parent(*self.parent, peers.shards, state.packed)
             self.is_of_parent = True
@@ -245,7 +248,8 @@ class ResumableRun:
         saved = metadata(found.state) if found and isinstance(found.state, dict) else Metadata()
         # An emergency checkpoint has the newest snapshot, so more frequent periodic saves would not have helped.
         is_last_save = found is not None and found.is_emergency and not with_files
-        clock.count_restart(saved.get("failures", ()), "memory" if is_last_save else self.call.state_source)
+        source = "memory" if is_last_save else source_of_newest or self.call.state_source
+        self._count_restart(saved.get("failures", ()), source)
         if "concession" in saved and not self.is_of_parent:
             with contextlib.suppress(OSError):
                 self._memory.budget.resume(Concession(*saved["concession"]))
@@ -257,6 +261,13 @@ class ResumableRun:
         self.call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
+
+    def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
+        """Returns the state to resume from, given the run's newest one."""
+        return newest
+
+    def _count_restart(self, failures: tuple[Any, ...], source: str) -> None:
+        self._clock.count_restart(failures, source)
 
     def _go_back_to_files(self, state: LoopState, oldest: int, newest: int) -> Found | None:
         """Prefers a checkpoint to the snapshot of step ``newest``, if its outputs were lost with a host."""
@@ -372,7 +383,7 @@ class ResumableRun:
 
     def _tell_of_exit(self, outcome: str) -> None:
         """Logs that this rank exits after SIGTERM, and what has become of the state."""
-        tell = tell_if_alone if outcome == SAVED else log.warning
+        tell = tell_if_alone if outcome in (SAVED, KEPT) else log.warning
         tell(f"step {self.step}: {outcome}, and rank {own_rank()} exits after SIGTERM")
 
     def exit(self) -> NoReturn:

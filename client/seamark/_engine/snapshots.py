@@ -15,7 +15,6 @@ from typing import Protocol
 
 import torch
 
-from seamark._base.aborts import StoppedAsDifferent
 from seamark._base.job_settings import CALM_VOTE_EVERY
 from seamark._engine.anchors import Anchors
 from seamark._engine.bad_steps.guard import MOST_GRADIENTS, StateCheck, StepGuard
@@ -80,7 +79,6 @@ class Snapshots:
         last_step: the latest step at which the ranks attempted a snapshot.
         voted_at: the step before which the latest vote began.
         follower: takes part in the votes.
-        refusal: if set, `last_vote` ends the job with this reason.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
         holds: the reasons for which the latest snapshot must stay the latest. While there are any, the ranks only
             vote. All ranks must have the same ones at each vote.
@@ -115,9 +113,7 @@ class Snapshots:
         self._closed_bells, self._longest = 0, max(CALM_VOTE_EVERY.read(), VOTE_EVERY)
         self.failed_step = self.last_step = self.voted_at = -1
         self.follower: weakref.ref[Follower] | None = None
-        self.refusal = ""
         self.voting: Background[Vote] | None = None
-        """Why ``--stop-if-different`` ends the job at the next vote; empty if it does not."""
         self.has_replicas = self._asks = self._is_owed = self._is_vote_far = False
         self.holds: set[str] = set()
 
@@ -144,8 +140,6 @@ class Snapshots:
         vote = self.voting.result() if self.voting else None
         UPDATES.cancel(self.before_update)
         self.guard.raise_if_refused()
-        if self.refusal:
-            raise StoppedAsDifferent(self.refusal)
         return vote or Vote()
 
     def has_vote(self, step: int, seconds: float) -> bool:

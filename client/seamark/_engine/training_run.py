@@ -8,19 +8,22 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+import weakref
 from collections.abc import Callable, Iterator
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
     PROBE_AT_SIGTERM,
     SAVE_TIMEOUT,
 )
+from seamark._engine.fall_back.descent import Descent, ScriptSide
 from seamark._engine.final_state import write_apart
-from seamark._engine.resumable_run import ResumableRun, has_got_sigterm
+from seamark._engine.resumable_run import KEPT, Found, ResumableRun, has_got_sigterm
 from seamark._engine.resumable_run import explained as explained
 from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
 from seamark._engine.save_schedule import EverySteps, SaveSchedule, patience
+from seamark._state.loop_state import LoopState
 from seamark._state.schema import PackedState
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.disk_storage import write_postponed
@@ -50,6 +53,8 @@ class TrainingRun(ResumableRun):
     Attributes:
         has_records: whether a step of this attempt had anything to record for the check of a resume.
         probe: set if this process has saved after SIGTERM, and runs on only to record the next step.
+        script: what a fall needs from the script. Set it before `restore`.
+        conclude_check: the method that gives the verdict on the resume, if that is still open.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
@@ -62,6 +67,28 @@ class TrainingRun(ResumableRun):
         """The thread of the votes, after `release_state`."""
         self._has_announced = False
         self._saves_soon = False
+        self.script = ScriptSide()
+        self.conclude_check: weakref.WeakMethod[Callable[[], None]] | None = None
+        self._descent: Descent | None = None
+
+    @property
+    def descent(self) -> Descent:
+        """This attempt's place on the ladder. It is available as long as `snapshots`."""
+        assert self._descent is not None
+        return self._descent
+
+    def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
+        is_asked_for = self._disk is not None and self._disk.has_gone_back and self._disk.wanted_step is not None
+        # A framework's checkpoint that is newer takes the place of the state.
+        usable = newest if newest and newest.step >= loaded_step else None
+        self._descent = Descent(
+            self.training, self.snapshots, self.script, usable, is_asked_for=is_asked_for, loaded_step=loaded_step
+        )
+        return self._descent.choose(newest, state.packed)
+
+    def _count_restart(self, failures: tuple[Any, ...], source: str) -> None:
+        if not self.descent.follows_fall:
+            super()._count_restart(failures, source)
 
     def send_outputs_with(self, sender: OutputSender, module: str, order: bytes, *, soon: bool) -> None:
         """Has the script's files stored with each checkpoint. Call it after `restore`.
@@ -99,6 +126,7 @@ class TrainingRun(ResumableRun):
     def close(self) -> None:
         """Frees the threads and the process groups, although a framework may still refer to this object."""
         self._snapshots = None
+        self._descent = None
         self._memory_storage = None
 
     @contextlib.contextmanager
@@ -163,6 +191,7 @@ class TrainingRun(ResumableRun):
         # A run that was refused before `restore` has no snapshots.
         self._voting = self._snapshots.voting if self._snapshots else None
         self._snapshots = None
+        self._descent = None
         if self._voting:
             # A `while` loop ends right after a vote has begun, and the script may destroy the process group next.
             self._voting.ends_within(EXIT_PATIENCE)
@@ -198,12 +227,28 @@ class TrainingRun(ResumableRun):
         leaves = self._last_vote().leaves
         if (leaves or saves) and not on_all_ranks(not is_job_interrupted()):
             return
+        if leaves or saves:
+            self._settle_resume()
         if leaves:
             self.stop(state)
         elif saves:
             state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
             self._save_now(state.for_snapshot)
             self.training.mark(self.step, has_ended=True)
+
+    def _settle_resume(self) -> None:
+        """Ends a provisional resume before the loop's final state is saved, which then has to be the newest one."""
+        if self.conclude_check and (conclude := self.conclude_check()):
+            conclude()
+        if not self.descent.is_behind:
+            return
+        # With noisy kernels, a replay may stop early at another step than the first pass.
+        self.descent.end_hold()
+        for version in self._memory.kept.versions():
+            if version.step > self.step:
+                self._memory.slots.drop(version)
+        if self._disk:
+            self._disk.confirm_rollback(self.step)
 
     def stop(self, state: TrackedState, *, has_next_step: bool = False) -> None:
         """Snapshots and checkpoints a state that has passed `check`, then exits if this rank received SIGTERM.
@@ -269,6 +314,7 @@ class TrainingRun(ResumableRun):
         assert self._disk is not None
         if not on_all_ranks(not _is_in_doubt()):
             return
+        self._settle_resume()
         self._disk.cancel()
         self._secure(state)
         snapshot = self._memory.view(self.step)
@@ -298,6 +344,8 @@ class TrainingRun(ResumableRun):
         if vote.leaves and not on_all_ranks(not _is_in_doubt()):
             cause = "Ctrl-C" if is_job_interrupted() else "an internal error"
             self._exit_at_sigterm(f"the last snapshot is from before {cause}")
+        elif vote.leaves and self.descent.is_provisional:
+            self._exit_at_sigterm(KEPT)
         elif vote.leaves and on_all_ranks(not is_hidden):
             if self._disk and self._has_announced and has_got_sigterm():
                 self._disk.announce_last_snapshot(self.step)

@@ -6,11 +6,15 @@ harmless, and belongs to ``SUSPECTS`` instead.
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
+
 from seamark._base.ladder import Obstacle
 
 _lost: list[str] = []
 _obstacles: list[Obstacle] = []
 _edits: list[str] = []
+_listener: Callable[[], Callable[[Obstacle], None] | None] | None = None
 
 
 def note_lost(what: str) -> None:
@@ -33,6 +37,17 @@ def note_obstacle(obstacle: Obstacle) -> None:
     """Notes what a later resume of the training in progress would lack. One rank is enough, and repeats are free."""
     if obstacle not in _obstacles:
         _obstacles.append(obstacle)
+        if _listener and (listener := _listener()):
+            listener(obstacle)
+
+
+def listen_to_obstacles(method: Callable[[Obstacle], None]) -> None:
+    """Calls ``method`` with each obstacle until `forget_obstacles`, also with the known ones. It is held weakly."""
+    global _listener
+    if _listener is None or _listener() != method:
+        _listener = weakref.WeakMethod(method)
+        for obstacle in known_obstacles():
+            method(obstacle)
 
 
 def known_obstacles() -> tuple[Obstacle, ...]:
@@ -42,6 +57,8 @@ def known_obstacles() -> tuple[Obstacle, ...]:
 
 def forget_obstacles() -> None:
     """Empties the list of obstacles, after a training has ended."""
+    global _listener
+    _listener = None
     _obstacles.clear()
 
 

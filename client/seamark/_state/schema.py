@@ -193,6 +193,8 @@ class Metadata(TypedDict, total=False):
     """The state of the loaders that a trainer holds besides that of its training (``loaders/resting.py``)."""
     begins_epoch: bool
     """Whether the state is from the start of an epoch, as an anchor is."""
+    progress: tuple[int | None, float]
+    """The step at which the run's first attempt began, or None after a parent, and the training time since then."""
     has_drill: bool
     """Whether a job of the run had ``--drill``, so that no later job has another drill."""
 

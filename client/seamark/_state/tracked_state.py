@@ -91,6 +91,8 @@ class TrackedState(LoopState):
         self.step_meter = StepMeter()
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
+        self.progress: Callable[[], tuple[int | None, float]] = lambda: (0, 0.0)
+        """Returns the current value of ``Metadata.progress``."""
         self.begins_epoch: Callable[[], bool] = bool
         """Returns whether the next step is the first of an epoch."""
         watch_loaders()
@@ -192,7 +194,7 @@ class TrackedState(LoopState):
         if positions := endless.positions():
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
-        packed |= entries(pacing=self.pacing, longest_pause=PAUSES.longest, trace=self.trace)
+        packed |= entries(pacing=self.pacing, longest_pause=PAUSES.longest, trace=self.trace, progress=self.progress())
         if self.setup.described:
             packed |= entries(setup=self.setup.described)
         if self.recorded_loss:

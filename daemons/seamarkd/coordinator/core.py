@@ -187,7 +187,7 @@ class Coordinator:
                 *paces.reported(*report),
                 *waits.reported(*report),
             ],
-            RankReport: RankReports(cluster, quarantine).reported,
+            RankReport: RankReports(cluster, quarantine, failures).reported,
             SharedState: workers.shared_state,
             AbortJob: workers.abort,
             ReportFailure: shards.failure_reported,

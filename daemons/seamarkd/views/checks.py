@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from seamark._protocol.messages import DIFFERS, OUTCOMES, JobStatus, ResumeCheck, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, FELL_BACK, OUTCOMES, JobStatus, ResumeCheck, ResumeVerdict
 
 
 def verdict_line(verdict: ResumeVerdict) -> str:
     """Describes a verdict in a line that stands alone."""
     if verdict.outcome == DIFFERS:
         return f"warning: {verdict.text}"
+    if verdict.outcome == FELL_BACK:
+        return verdict.text
     return f"resumed from step {verdict.resumed_from}; {verdict.text}"
 
 
 def suspect_lines(verdict: ResumeVerdict) -> list[str]:
     """Names all objects that a resume has not restored and, if the run differs, those that may explain that."""
-    suspects = verdict.suspects if verdict.outcome == DIFFERS else ()
+    suspects = verdict.suspects if verdict.outcome in (DIFFERS, FELL_BACK) else ()
     lists = (("not restored", verdict.not_restored), ("suspects", suspects))
     return [f"{label}: {', '.join(names)}" for label, names in lists if names]
 

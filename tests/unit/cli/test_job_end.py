@@ -14,12 +14,12 @@ from seamarkd.views.status import job_problem
 from support.coordinator_bench import Bench, spec
 from support.statuses import job
 
-COMMAND = Command(["seamark", "run", "--from-scratch", "--stop-if-different", "t.py", "--from-scratch"], 2)
+COMMAND = Command(["seamark", "run", "--from-scratch", "--auto-resume", "t.py", "--from-scratch"], 2)
 WORDS = [
     "the bucket is unreachable",
     "too few hosts have joined within 1 s",
     f"the cache is stale{RUN_WITH}--from-scratch",
-    "--stop-if-different has stopped the job",
+    "the run can't continue exactly",
     "Ctrl-C",
 ]
 
@@ -58,7 +58,7 @@ def test_an_abort_by_seamark_has_its_code_and_its_options() -> None:
     bench = Bench()
     bench.run(wrapped=False)
     bench.send(AbortJob("job", "job/0", "g0r0", "no", messages.REFUSED, ("--resume-from", "my\nrun")))
-    line = "  seamark run --resume-from $'my\\nrun' --stop-if-different t.py --from-scratch"
+    line = "  seamark run --resume-from $'my\\nrun' --auto-resume t.py --from-scratch"
     assert code_and_advice(ended(bench)) == (3, [line])
 
 
@@ -77,7 +77,7 @@ def test_the_other_hosts_of_a_job_learn_why_it_was_stopped(request_: StopJob, co
     assert code_and_advice(ended(bench), has_own_cluster=True) == (code, [])
 
 
-WITHOUT = "seamark run --stop-if-different t.py --from-scratch"
+WITHOUT = "seamark run --auto-resume t.py --from-scratch"
 SCRATCH = "leave out --from-scratch, which would delete that state"
 
 
@@ -88,15 +88,7 @@ SCRATCH = "leave out --from-scratch, which would delete that state"
         ("FAILED", messages.HOSTS_MISSING, [f"to resume, run: {WITHOUT}", SCRATCH]),
         ("FAILED", messages.OTHER_END, [f"to resume once the cause is fixed, run: {WITHOUT}", SCRATCH]),
         ("ABORTED", messages.REFUSED, []),
-        (
-            "ABORTED",
-            messages.STOPPED_AS_DIFFERENT,
-            [
-                "to resume, run: seamark run t.py --from-scratch",
-                "leave out --stop-if-different, which would stop the job again",
-                SCRATCH,
-            ],
-        ),
+        ("ABORTED", messages.STOPPED_AS_DIFFERENT, []),
     ],
 )
 def test_the_advice_fits_the_end_and_keeps_the_scripts_arguments(state: str, code: str, lines: list[str]) -> None:

@@ -98,7 +98,7 @@ def test_only_the_wrapper_marks_an_exception_as_one_that_comes_again():
     ("abort", "code", "options"),
     [
         (RunRefused(f"it is another run{run_with(OPTIONS)}", OPTIONS), advice.REFUSED, OPTIONS),
-        (StoppedAsDifferent("--stop-if-different has stopped the job"), advice.STOPPED_AS_DIFFERENT, ()),
+        (StoppedAsDifferent("it differs"), advice.STOPPED_AS_DIFFERENT, ("--accept-difference",)),
         (BucketAbort(f"--resume-from: {OUTAGE}"), advice.BUCKET_UNREACHABLE, ()),
     ],
 )

@@ -32,9 +32,11 @@ class TrainerRecord(LoopRecord):
         was_there: whether an earlier attempt created ``directory``.
         notes: the values that `note` recorded in earlier attempts.
         is_edited: after `accept`, whether the script or its settings may differ from those that saved the state.
+        given_checkpoint: a checkpoint of the run that the script gives the trainer, and that the state replaces.
     """
 
     is_edited = False
+    given_checkpoint = ""
 
     def __init__(self, output: str, name: str, *, is_first: bool) -> None:
         state = os.path.join(chosen_directory(is_first) or output, name)

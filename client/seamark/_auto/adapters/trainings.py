@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from seamark._auto.adapters import user_changes
+from seamark._auto.adapters.attaching import Unsupported
 from seamark._auto.adapters.leaks import escape_leak
 from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
@@ -111,6 +112,8 @@ class RecordedTraining(TrainerRecord):
         self._since = since or time.time()
         record = script.record
         script.agree()
+        if any(gather(script.is_left_to_script)):
+            raise Unsupported("the run has fallen back to the script's own checkpoints")
         script.outputs.hidden.clear()
         loop = loop or ("", len(script.trainings))
         known = {each.loop: each for each in (*script.saved, *script.trainings)}
@@ -172,14 +175,14 @@ class RecordedTraining(TrainerRecord):
         if has_state and script.outputs.own_checkpoints:
             # These are the checkpoint's settings, and no edit of the script that a note should name.
             state.state.settings.first = {}
-        if not has_state:
+        if not has_state and not run.descent.is_behind:
             self._restart_for_own_checkpoint()
         sources = script.sources
         now = RunFingerprint(
             dict(built), dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
         )
         # Any setup may start from a parent.
-        is_judged = has_state and own_rank() == 0 and not self._is_of_parent
+        is_judged = (has_state or run.descent.is_replay) and own_rank() == 0 and not self._is_of_parent
         before = saved = self._event.fingerprint if is_judged else None
         if script.parent and self._is_of_parent:
             before = script.parent.loops[self._event.number].fingerprint
@@ -228,6 +231,27 @@ class RecordedTraining(TrainerRecord):
         """The options of ``seamark run`` that `how_to_change` suggests."""
         return user_changes.resume_from_options(self._run_of_state)
 
+    @property
+    def own_checkpoint(self) -> str:
+        """A checkpoint of this loop that the script's setup code has looked for or loaded; empty if there is none."""
+        outputs = self._script.outputs
+        wanted = outputs.own_checkpoints or outputs.hidden.missed_checkpoints(stage_of_loop(self._event.number))
+        return wanted[-1] if wanted else self.given_checkpoint
+
+    @property
+    def has_loaded_later_files(self) -> bool:
+        """Whether the code before the loop has loaded a file that the run has written after that code first ran."""
+        return bool(self._script.outputs.own_checkpoints)
+
+    def take_back_attempt(self) -> None:
+        """Takes back what the steps of this attempt have done to the script's files."""
+        self._script.take_back_steps()
+
+    def leave_to_script(self) -> None:
+        """Has later attempts show the script its own checkpoints, and restore nothing."""
+        self.refuse()
+        self._script.leave_to_script()
+
     def refuse(self) -> None:
         """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
         self._script.outputs.undo()
@@ -252,7 +276,9 @@ class RecordedTraining(TrainerRecord):
         only here, when all ranks have read it.
         """
         stage = stage_of_loop(self._event.number)
-        own = self._script.outputs.hidden.missed_checkpoints(stage) if self.is_last_saved else []
+        outputs = self._script.outputs
+        missed = outputs.hidden.missed_checkpoints(stage) if self.is_last_saved else []
+        own = [path for path in missed if outputs.journal.first[path].job != self._record.job]
         if path := next(filter(None, gather(own[-1] if own else "")), ""):
             self._script.note(UNPROTECTED)
             self._script.keep_state()

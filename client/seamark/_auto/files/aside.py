@@ -283,6 +283,11 @@ def rename_damaged(path: Path) -> None:
     path.rename(name_beside(str(path), ".damaged"))
 
 
+def discard_new(path: str) -> None:
+    """Deletes a file that a wrong resume has created, or such a folder if it is empty."""
+    (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)
+
+
 def discard(path: str) -> None:
     """Deletes a file or directory that repeated code has just written, and that an undisturbed run would not have."""
     shutil.rmtree(path) if os.path.isdir(path) and not os.path.islink(path) else os.unlink(path)

@@ -82,11 +82,11 @@ class HiddenOutputs:
         return any(not journal.has(path) and os.path.isdir(path) and journal.is_recent(path) for path in paths)
 
     def missed_checkpoints(self, stage: int) -> list[str]:
-        """Returns the checkpoints of an earlier job's ``stage`` that the script has looked for, and could not see."""
+        """Returns the earlier checkpoints of ``stage`` that the script has looked for, and could not see."""
         return [
             path
             for path, each in self._journal.first.items()
-            if each.kind == "checkpoint" and each.stage == stage and each.job != self._record.job
+            if each.kind == "checkpoint" and each.stage == stage
             if not self._looked_for.isdisjoint((path, *ancestors(path))) and os.path.exists(path)
         ]
 

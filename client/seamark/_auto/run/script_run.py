@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from seamark._auto.files.aside import remove_link
+from seamark._auto.files.aside import discard_new, remove_link
 from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
@@ -72,6 +72,8 @@ UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "f
 """The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
 PLACE = "directory of the run"
 """The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
+OWN_RESUME = "left to its own resume"
+"""The name of the `Note` of a run that has fallen back to the script's own checkpoints, and stays with them."""
 KILLS = "kills with a leak"
 """The name of the note that has the fields of ``leaks.Kills``."""
 
@@ -87,6 +89,7 @@ class ScriptRun:
         trainings: the training loops that this process has reached.
         notes: the values that earlier attempts have recorded, by name.
         has_state: whether a snapshot or checkpoint is expected to exist.
+        is_left_to_script: whether the run has fallen back to the script's own resume, and so is not protected.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
         watches_files: whether the hooks act. They don't in a process that is no rank, or after the run has finished.
@@ -111,6 +114,7 @@ class ScriptRun:
         self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
         self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
+        self.is_left_to_script = False
         self.watches_files = True
         self.travel: Travel | None = None
         self.ending = Ending()
@@ -217,7 +221,7 @@ class ScriptRun:
         if self.travel:
             self.outputs.before_write = self._restore_directory
             self.outputs.write_log = self.travel.write_log
-        if states and all(each.job != record.job for each in trainings):
+        if self.saved and states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         if self.watches_files:
             self.outputs.before_script()
@@ -298,6 +302,10 @@ class ScriptRun:
             )
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
+        self.is_left_to_script = any(note.name == OWN_RESUME for note in only(Note, earlier))
+        if self.is_left_to_script:
+            # The script runs as under torchrun, so nothing is hidden from it, and no file is taken back.
+            earlier = [note for note in only(Note, earlier) if note.name == UNPROTECTED]
         trainings = only(TrainingStarted, earlier)
         self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
         self.notes = {note.name: note.value for note in only(Note, earlier)}
@@ -455,6 +463,23 @@ class ScriptRun:
             self.note(UNPROTECTED)
             self.start_over(is_protected=False)
 
+    def leave_to_script(self) -> None:
+        """Records that the run falls back to the script's own resume, from the next attempt on."""
+        self.note(UNPROTECTED)
+        self.note(OWN_RESUME)
+        self.record.wait_for_uploads()
+
+    def take_back_steps(self) -> None:
+        """Removes the files that the present training loop has created in this attempt, whose resume is wrong."""
+        stage = self.position.stage
+        writes = (each for each in only(Wrote, self.record.read(only_host=True)) if self.record.is_present(each))
+        own = (each for each in writes if each.rank == self.record.rank and each.is_new and each.stage == stage)
+        created = {self.record.absolute(each.path) for each in own} - self.outputs.journal.first.keys()
+        self.watches_files = False
+        for path in sorted(created, reverse=True):
+            with contextlib.suppress(OSError):
+                discard_new(path)
+
     def _follow_ranks(self) -> None:
         self._report(RunEvent.REPLAY_ENDED)
         self.outputs.end_replay()
@@ -547,6 +572,8 @@ class ScriptRun:
             print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
         if not self.trainings:
             self.remove_links(links)
+            if self.is_left_to_script and not launched.own_rank():
+                self._remove_unused_states()
             return
         self.outputs.finish(is_last_rank=False)
         self._cancel_save()
@@ -575,6 +602,12 @@ class ScriptRun:
         if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
             return
         for path in states if directory.remove_finished(self.directory, states) else ():
+            report_found(path, None)
+
+    def _remove_unused_states(self) -> None:
+        """Removes the run that the script has finished by itself, so that the same command is protected again."""
+        states = {self.record.absolute(each.directory) for each in only(TrainingStarted, self.record.read())}
+        for path in states if directory.remove_finished(self.directory, sorted(states)) else ():
             report_found(path, None)
 
     def _links_at_end(self, finished_ranks: list[Note]) -> list[str]:

@@ -147,7 +147,7 @@ class StepGuard:
         if self._good is None and self._mode != "off":
             self._begin(step)
         self.note_gradient()
-        if step in self._history.skipped or self.first_left_out(step) == step:
+        if self.first_left_out(step) == step:
             skipping.begin(self._state)
 
     @staticmethod
@@ -169,12 +169,12 @@ class StepGuard:
         """Returns the first step after ``step`` that is skipped or that `needs` a snapshot, or an earlier one."""
         if self._history.case:
             return step + 1
-        steps = (*self._history.skipped, self.first_left_out(step))
-        return min(max(skipped, step + 1) for skipped in steps if skipped >= step)
+        return max(self.first_left_out(step), step + 1)
 
     def first_left_out(self, step: int) -> int:
-        """Returns the first step from ``step`` on whose updates ``--skip-steps`` leaves out, or `NEVER`."""
-        return first_step_from(self._left_out, step, NEVER)
+        """Returns the first step from ``step`` on that is skipped, as bad or by ``--skip-steps``, or `NEVER`."""
+        bad = (skipped for skipped in self._history.skipped if skipped >= step)
+        return min((first_step_from(self._left_out, step, NEVER), *bad))
 
     @property
     def has_case(self) -> bool:

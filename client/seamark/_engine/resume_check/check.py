@@ -1,12 +1,12 @@
 """`ResumeChecker`, which records steps in every attempt and judges those that a resume repeats.
 
-The ranks compare their own records, and agree on the verdict in the background thread of their votes.
+The ranks compare their own records, and agree on the verdict after the last repeated step, or as soon as a vote shows a
+difference. Until then the resume is provisional, and no state is saved.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 import weakref
@@ -14,8 +14,7 @@ import weakref
 import torch
 
 from seamark._base import urls
-from seamark._base.aborts import StoppedAsDifferent
-from seamark._base.environment import STOP_IF_DIFFERENT
+from seamark._engine.fall_back.descent import UNJUDGED
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
@@ -23,7 +22,7 @@ from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
 from seamark._protocol.messages import DIFFERS, ResumeVerdict, StepLoss
-from seamark._state.known_losses import forget_losses, known_losses
+from seamark._state.known_losses import forget_losses, forget_obstacles, known_losses
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.traced_batches import listen_to_batches
 from seamark._state.schema import Metadata
@@ -31,9 +30,9 @@ from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
 from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
 from seamark._torch.background import Background
-from seamark._torch.group import barrier, decide, own_rank, world_size
+from seamark._torch.group import decide, gather, own_rank, world_size
 from seamark._worker.activity.steps import STEPS, timed
-from seamark._worker.connection.notices import abort_job, report_losses, report_verdict
+from seamark._worker.connection.notices import report_losses, report_verdict
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.user_stops import is_job_interrupted
@@ -44,7 +43,6 @@ SAMPLE_EVERY = 10.0
 """The seconds between two records once a resume has all that it compares. These only show the course of the loss."""
 REPORT_EVERY, REPORTED_LOSSES = 5.0, 32
 """The seconds between two reports of rank 0's losses, and the most losses in one."""
-HOLD = "the verdict is not known yet"
 
 
 class ResumeChecker:
@@ -61,7 +59,8 @@ class ResumeChecker:
         self._run, self._snapshots, self._is_last_saved = run, run.snapshots, is_last_saved
         self._rank, self._ranks, self._resumed_from = own_rank(), world_size(), run.step
         self._source, directory = run.call.state_source, run.training.directory
-        state.trace = (saved or {}).get("trace") or run.training.job
+        state.trace = run.descent.run_id
+        state.progress = run.descent.begin(saved, run.step, is_of_parent=run.is_of_parent)
         self._trace = StoredTrace(state.trace, run.training.memory, directory and urls.absolute(directory))
         self._state, state.recorded_loss = state, (saved or {}).get("recorded_loss")
         self._recorder = Recorder(state, self._after_observation)
@@ -78,12 +77,16 @@ class ResumeChecker:
         self._after_vote, self._reported_step = -1, run.step - 1
         self._reported_at = self._recorded_at = time.monotonic()
         self._writer: Background[None] | None = None
-        self._stops = STOP_IF_DIFFERENT in os.environ
+        self._verdict_step = NEVER
+        """The step before which all ranks have repeated all that they compare."""
+        self._is_decided = False
+        """Whether a vote has shown that the verdict need not wait for that step."""
         SUSPECTS.lost, STEPS.is_traced = (), True
         forget_losses()
         if saved is not None or run.step:
             self._expect(saved or {})
         run.snapshots.follower = weakref.ref(self)
+        run.conclude_check = weakref.WeakMethod(self._judge_together)
 
     def _expect(self, saved: Metadata) -> None:
         run, self._is_pending = self._run, True
@@ -105,12 +108,57 @@ class ResumeChecker:
         SUSPECTS.add_possible(_cudnn_dropouts(self._state), "cuDNN has its own RNG for dropout between an RNN's layers")
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
-        if self._expected and self._stops:
-            run.snapshots.holds.add(HOLD)
+        self._verdict_step = max(gather(max(self._expected, default=run.step))) + 1
+        run.snapshots.holds.add(UNJUDGED)
+        if self._verdict_step > run.step + 1:
+            run.descent.plan_snapshot(self._verdict_step)
         if self._source == "disk":
             self._trace.note_checkpoint(run.step)
 
     # --- in the training loop ------------------------------------------------------------------------------
+
+    def judge_if_due(self, step: int) -> int:
+        """Gives the verdict if it is due, and returns the next step that needs this call. Call it before the vote.
+
+        If the resume differs, this ends the attempt.
+        """
+        if not self._is_pending:
+            return NEVER
+        self._run.wait_for_vote()
+        if step < self._verdict_step and not self._is_decided:
+            return self._verdict_step
+        self._judge_together()
+        return NEVER
+
+    def _judge_together(self) -> None:
+        if not self._is_pending:
+            return
+        verdict = decide(self._final_finding(), self._verdict_of, None)
+        self._is_pending = False
+        if self._must_fall(verdict):
+            self._run.descent.fall(verdict, is_together=True, can_raise=True)
+        if self._rank == 0:
+            self._report(verdict)
+        with self._lock:
+            earlier = {step: record for step, record in self._first.items() if step < self._resumed_from}
+            self._records = earlier | self._records
+            self._first = {}
+            self._expected = []
+            self._snapshots.holds.discard(UNJUDGED)
+            self._store()
+
+    def _final_finding(self) -> Finding:
+        with contained():
+            self._recorder.end()
+            self._recorder.wait_for(math.inf)
+            self._collect()
+        # The script may have left the loop in a repeated step.
+        return self._finding(self._run.step + 1)
+
+    def _must_fall(self, verdict: ResumeVerdict) -> bool:
+        # Ctrl-C may have cut a step short, and the user has asked for another batch size.
+        is_explained = is_job_interrupted() or bool(RESIZING.sizes)
+        return verdict.outcome == DIFFERS and self._run.descent.can_fall and not is_explained
 
     def before_step(self, step: int) -> int:
         """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
@@ -210,43 +258,48 @@ class ResumeChecker:
     def _store(self) -> None:
         if len(self._records) > 2 * MOST_COMPARED and not self._is_pending:
             starts = {*(kept.step for kept in self._snapshots.memory.kept.versions()), *self._trace.checkpoints}
+            starts.update(self._snapshots.anchors.steps)
             self._records = worth_keeping(self._records, starts)
-        self._trace.update(self._records | self._first)
+        self._trace.update(self._trusted())
         self._is_unsent = True
 
+    def _trusted(self) -> dict[int, StepRecord]:
+        """Returns the records by which a later resume is judged. Those of a provisional resume may be wrong."""
+        return self._first if UNJUDGED in self._snapshots.holds else self._records
+
     def end(self) -> None:
-        """Ends the recording after the loop. If no vote has brought the verdict, each rank judges for itself."""
+        """Ends the recording after the loop. If the verdict is still open, each rank judges for itself."""
         self._recorder.end()
         listen_to_batches(None)
         STEPS.is_traced = True
         with contained():
             self.wait_for_vote()
             if self._is_pending:
-                self._recorder.wait_for(math.inf)
-                self._collect()
-                self._judge_alone(self._finding(self._run.step))
+                self._judge_alone()
             # The directory may be removed next, and a late write would create it again.
             self._wait_for_writer()
             if losses := self._new_losses():
                 report_losses(losses)
+        forget_obstacles()
 
-    def _judge_alone(self, own: Finding) -> None:
-        self._is_pending = False
+    def _judge_alone(self) -> None:
+        own = self._final_finding()
         verdict = verdict_of({self._rank: own}, self._ranks, self._resumed_from, self._source)
+        self._is_pending = False
+        if self._must_fall(verdict):
+            # The loop is being closed, and Python would ignore an exception.
+            self._run.descent.fall(verdict, is_together=False, can_raise=False)
         # If a failure has come before the first repeated step, the next resume gets the verdict.
         if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
             self._report(verdict)
-        if verdict.outcome == DIFFERS and self._stops:
-            abort_job(StoppedAsDifferent(_reason_to_stop(verdict)))
-        else:
-            self._snapshots.holds.discard(HOLD)
+        self._snapshots.holds.discard(UNJUDGED)
 
     def hold_snapshot(self) -> None:
         """Takes no further snapshot, so that a failure repeats steps. Call it in the same step on all ranks."""
         self._snapshots.holds.add("steps are to be repeated")
 
     def wait_for_vote(self) -> None:
-        """Waits a short time for the vote that is under way, which may bring the verdict."""
+        """Waits a short time for the vote that is under way, which collects records too."""
         if self._is_pending and (voting := self._snapshots.voting):
             voting.ends_within(PATIENCE)
 
@@ -268,10 +321,11 @@ class ResumeChecker:
         return own._replace(unjudged=True, diverges=diverges, compares=any(each >= step for each in self._expected))
 
     def follow(self, step: int, vote: Vote) -> None:
-        """Acts on the summed votes: gives the verdict once it is known, and passes the trace on."""
+        """Acts on the summed votes: notes whether the verdict is known, and passes the trace on."""
         storage = self._snapshots.memory
-        if vote.unjudged and (vote.diverges or not vote.compares or vote.leaves):
-            self._follow_verdict(decide(self._finding(step), self._verdict_of, storage.group))
+        # At SIGTERM, a few steps are too little evidence for a save, and too little work to be missed.
+        may_save = vote.leaves and step >= self._resumed_from + FOLLOWED_STEPS
+        self._is_decided = bool(vote.diverges or not vote.compares or may_save)
         if vote.has_records:
             self._is_unsent = False
             self._trace.keep_copies(storage.send_to_next_host(self._trace.encoded))
@@ -289,21 +343,6 @@ class ResumeChecker:
     def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
         return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
 
-    def _follow_verdict(self, verdict: ResumeVerdict) -> None:
-        snapshots = self._snapshots
-        if self._rank == 0:
-            self._report(verdict)
-        if verdict.outcome == DIFFERS and self._stops:
-            # The end of the job must not overtake the verdict.
-            barrier(snapshots.memory.group)
-            self._is_pending, snapshots.refusal = False, _reason_to_stop(verdict)
-            return
-        with self._lock:
-            earlier = {step: record for step, record in self._first.items() if step < self._resumed_from}
-            self._records, self._first, self._expected, self._is_pending = earlier | self._records, {}, [], False
-            self._store()
-        snapshots.holds.discard(HOLD)
-
     def _report(self, verdict: ResumeVerdict) -> None:
         if self._is_last_saved or verdict.outcome == DIFFERS or verdict.not_restored:
             report_verdict(verdict)
@@ -317,7 +356,7 @@ class ResumeChecker:
     def _pass_on(self) -> None:
         """Writes the trace beside a new checkpoint and reports losses, if either is due, without waiting."""
         with self._lock:
-            writes = self._trace.is_due(self._records | self._first)
+            writes = self._trace.is_due(self._trusted())
         losses = self._new_losses() if time.monotonic() > self._reported_at + REPORT_EVERY else []
         if writes or losses:
             trace, self._writer = self._trace, self._writer or Background("seamark-trace", can_wait=True)
@@ -341,10 +380,3 @@ def _cudnn_dropouts(state: TrackedState) -> list[str]:
         for name, module in modules
         if isinstance(module, torch.nn.RNNBase) and module.dropout and module.num_layers > 1
     ]
-
-
-def _reason_to_stop(verdict: ResumeVerdict) -> str:
-    return (
-        f"--stop-if-different has stopped the job, because the resumed run differs from step {verdict.differs_at} on. "
-        f"The state of step {verdict.resumed_from} is kept. To continue nevertheless, leave out that option"
-    )

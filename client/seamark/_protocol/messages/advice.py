@@ -15,7 +15,7 @@ REFUSED = "refused"
 OTHER_EXPERIMENT = "other experiment"
 """The saved state belongs to another experiment. The job's options start a child of that run."""
 STOPPED_AS_DIFFERENT = "differs"
-"""``--stop-if-different`` has ended the job."""
+"""The run has no way to continue exactly, and would need ``--accept-difference``."""
 OTHER_END = "other"
 """The job has ended for a reason that no other code names."""
 

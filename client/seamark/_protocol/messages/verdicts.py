@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from seamark._protocol.messages.base import Count, Iteration, Part, Short, Text
 
-OUTCOMES = ("identical", "close", "equivalent", "incomplete", "differs", "not checked")
+OUTCOMES = ("identical", "close", "equivalent", "incomplete", "differs", "fell back", "not checked")
 """The outcomes of a check.
 
 With "close", nondeterministic kernels can explain all that differs. With "equivalent", the run goes on as with another
 seed, for a known reason. With "incomplete", nothing proves a difference, but an object lacks its saved value. Only
-"differs" says that the resume is wrong.
+"differs" says that the resume is wrong. With "fell back", the run does not continue from its newest state, because that
+resume was or would be wrong.
 """
-IDENTICAL, CLOSE, EQUIVALENT, INCOMPLETE, DIFFERS, NOT_CHECKED = OUTCOMES
+IDENTICAL, CLOSE, EQUIVALENT, INCOMPLETE, DIFFERS, FELL_BACK, NOT_CHECKED = OUTCOMES
 
 
 class StepLoss(Part, frozen=True):
@@ -35,6 +36,8 @@ class ResumeVerdict(Part, frozen=True, tag="verdict"):
         not_restored: the objects that are known to lack their saved values.
         suspects: further objects that may explain a difference.
         before, again: the losses of ``rank`` in the first and in the second pass over the compared steps.
+        rung: where a run that fell back continues: "anchor", "replay" or "own resume". Its ``text`` stands alone.
+        restarts: whether all processes have to start again for that.
     """
 
     resumed_from: Count
@@ -48,6 +51,8 @@ class ResumeVerdict(Part, frozen=True, tag="verdict"):
     suspects: tuple[Text, ...] = ()
     before: tuple[StepLoss, ...] = ()
     again: tuple[StepLoss, ...] = ()
+    rung: Short = ""
+    restarts: bool = False
 
     @property
     def is_warning(self) -> bool:

@@ -128,7 +128,7 @@ def advice_of(abort: RestartAbort) -> tuple[str, tuple[str, ...]]:
         case RunRefused():
             return advice.REFUSED, _sendable_options(abort.options)
         case StoppedAsDifferent():
-            return advice.STOPPED_AS_DIFFERENT, ()
+            return advice.STOPPED_AS_DIFFERENT, ("--accept-difference",)
         case BucketAbort():
             return advice.BUCKET_UNREACHABLE, ()
     return advice.OTHER_END, ()
@@ -223,6 +223,8 @@ def report_verdict(verdict: ResumeVerdict) -> None:
     """Reports the verdict on a resume. Without daemons, this rank prints it."""
     text, differs = _sendable(verdict.text), verdict.differs_at >= 0
     line = f"warning: {text}" if differs else f"resumed from step {verdict.resumed_from}; {text}"
+    if verdict.rung:
+        line = text
     if send_report(replace(verdict, text=text)):
         with contextlib.suppress(OSError, ValueError):
             print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)

@@ -27,11 +27,10 @@ from seamark._base.environment import (
     REQUIRE_RESUME,
     RESTARTS_ASKED,
     SEPARATE_STDERR,
-    STOP_IF_DIFFERENT,
     VERIFY_SEED,
     DrillStage,
 )
-from seamark._base.job_settings import JOB_SECRET, SECRET
+from seamark._base.job_settings import ACCEPT_DIFFERENCE, JOB_SECRET, SECRET
 from seamark._base.shell import seamark_command, shell_word
 from seamark._protocol.messages import STOPPED_RUN, CpuBinding, GpuBinding, JobSpec, JobStatus, Policy, Resume
 from seamarkd.agent.host.log_spool import LogSpools, spooling
@@ -100,7 +99,7 @@ def run(
     max_restarts: int,
     auto_resume: bool,
     require_resume: bool,
-    stop_if_different: bool,
+    accept_difference: bool,
     drill: bool,
     from_scratch: bool,
     leave_slow_hosts: float | None,
@@ -215,8 +214,8 @@ def run(
         variables[REQUIRE_RESUME] = "1"
     if drill:
         variables[DRILL] = DrillStage.ASKED.value
-    if stop_if_different:
-        variables[STOP_IF_DIFFERENT] = "1"
+    if accept_difference:
+        variables[ACCEPT_DIFFERENCE.name] = "1"
     if auto_resume or require_resume:
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     elif from_scratch:

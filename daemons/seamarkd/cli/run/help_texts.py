@@ -47,7 +47,6 @@ On this host alone, without seamark up:
   seamark run --standalone --nproc-per-node 4 --auto-resume train.py --steps 1000
   seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
   seamark run --standalone --nproc-per-node 4 --auto-resume --drill train.py      see at once that it resumes
-  seamark run --standalone --auto-resume --stop-if-different train.py      never train on after a wrong resume
 
 \b
 To change a run and continue it (docs/guide/changes.md):
@@ -100,7 +99,7 @@ GROUPS = {
         "--keep-finished",
         "--require-resume",
         "--drill",
-        "--stop-if-different",
+        "--accept-difference",
     ),
     "Changing a run": ("--resume-from", "--resume-step", "--skip-steps"),
     "The run's files": ("--copy-outputs", "--include-output", "--exclude-output", "--keep-compile-cache"),

@@ -11,11 +11,12 @@ from seamarkd.cli.run.next_command import command_line, with_half_batch, with_op
 from seamarkd.exit_codes import ABORTED, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 
 FROM_SCRATCH = "--from-scratch"
-STOP_IF_DIFFERENT = "--stop-if-different"
 NO_KNOWN_STEP = "Seamark knows of no saved step; the script may have checkpoints of its own"
 NO_KEPT_STATE = "no checkpoint of this job is kept"
 MAY_PASS = (messages.BUCKET_UNREACHABLE, messages.HOSTS_MISSING)
 """The ends after which a scheduler should try the same command again."""
+ENDS_AGAIN = (messages.REFUSED, messages.OTHER_EXPERIMENT, messages.STOPPED_AS_DIFFERENT)
+"""The ends that the same command would meet again. The job's result suggests another one."""
 EXIT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "CANCELLED": INTERRUPTED}
 
 
@@ -88,22 +89,18 @@ def saved_lines(
 
 def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> list[str]:
     # A job with shards has a hint of its own, which may have further options.
-    if status.datasets or status.end_code in (messages.REFUSED, messages.OTHER_EXPERIMENT):
+    if status.datasets or status.end_code in ENDS_AGAIN:
         return []
-    left_out = {}
-    if status.end_code == messages.STOPPED_AS_DIFFERENT:
-        left_out[STOP_IF_DIFFERENT] = "would stop the job again"
-    if command and command.has(FROM_SCRATCH):
-        left_out[FROM_SCRATCH] = "would delete that state"
+    left_out = [FROM_SCRATCH] if command and command.has(FROM_SCRATCH) else []
     advice = "to resume"
     if status.state == "FAILED" and status.end_code not in MAY_PASS:
         advice += " once the cause is fixed"
     if note.code == messages.RESUME_IF_LOADED:
         advice += ", if the script loads that state"
-    line = command.line_without_flags(list(left_out)) if command else ""
+    line = command.line_without_flags(left_out) if command else ""
     return [
         f"{advice}, run: {line}" if line else f"{advice}, run the job's command again",
-        *(f"leave out {flag}, which {effect}" for flag, effect in left_out.items()),
+        *(f"leave out {flag}, which would delete that state" for flag in left_out),
         *[each.text for each in status.coded_notes if each.code == messages.FOR_NEXT_JOB][:1],
     ]
 

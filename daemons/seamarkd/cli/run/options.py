@@ -111,11 +111,11 @@ _OPTIONS = (
         "failure (docs/guide/start.md).",
     ),
     click.option(
-        "--stop-if-different",
+        "--accept-difference",
         is_flag=True,
-        help="With --auto-resume or seamark.track: if a resumed run differs from its first pass, end the job with exit "
-        "code 3 and keep the state from before the resume. Without this option, the same command continues "
-        "from that state. Default: warn and train on.",
+        help="With --auto-resume or seamark.track: continue from the newest state, even if the result then differs "
+        "from that of an undisturbed run. Default: fall back to a way that is exact, or exit with code 3 and keep "
+        "the state (docs/guide/failures.md).",
     ),
     click.option(
         "--from-scratch",

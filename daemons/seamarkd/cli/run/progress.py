@@ -11,6 +11,7 @@ from rich.text import Text
 from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
     DIFFERS,
+    FELL_BACK,
     IS_RUNNING,
     IS_SAVING,
     OF_ONE_RANK,
@@ -231,9 +232,10 @@ class Verdicts:
     def observe(self, status: JobStatus, now: float) -> None:
         """Takes the new verdicts of a status. A command that attaches to a job skips the earlier ones."""
         latest = status.checks.latest if status.checks else []
-        for check in latest:
+        # A fall that restarts the job is printed as the reason for that.
+        for check in (each for each in latest if not each.verdict.restarts):
             if self._seen is not None and check.number > self._seen and check.incident >= status.inherited:
-                self._checks.append((check, now + VERDICT_WAIT if check.verdict.outcome == DIFFERS else math.inf))
+                self._checks.append((check, now + _patience_for(check)))
         self._seen = max([self._seen or 0, *(check.number for check in latest)])
 
     def hold(self, lines: list[Resumed], now: float) -> None:
@@ -248,7 +250,7 @@ class Verdicts:
             if own or has_ended or now >= until or status.incidents > resumed.incident:
                 self._held.remove((resumed, until))
                 line = resumed.line
-                if own and own[0][0].verdict.outcome != DIFFERS:
+                if own and own[0][0].verdict.outcome not in (DIFFERS, FELL_BACK):
                     self._checks.remove(own[0])
                     line += f"; {own[0][0].verdict.text}"
                 lines.append((resumed.incident, of_job(status, line)))
@@ -259,6 +261,11 @@ class Verdicts:
                 is_warning = check.verdict.outcome == DIFFERS
                 lines.append((check.incident, styled((line, "yellow")) if is_warning else of_job(status, line)))
         return [line for _, line in sorted(lines, key=lambda each: each[0])]
+
+
+def _patience_for(check: ResumeCheck) -> float:
+    """Returns the seconds for which a verdict waits for the line of its resume. A fall comes before that line."""
+    return {DIFFERS: VERDICT_WAIT, FELL_BACK: 0.0}.get(check.verdict.outcome, math.inf)
 
 
 def has_recovered(incident: Incident) -> bool:

@@ -29,7 +29,6 @@ from seamark._base.environment import (
     RESUME_STEP,
     SEPARATE_STDERR,
     SKIP_STEPS,
-    STOP_IF_DIFFERENT,
     VIRTUAL_LOCAL_RANK,
     WORKER,
 )
@@ -55,7 +54,6 @@ OF_OPTIONS = (
     RESTARTS_ASKED,
     AUTO_RESUME,
     REQUIRE_RESUME,
-    STOP_IF_DIFFERENT,
     DRILL,
     PARENT_STEP,
     RESUME_FROM,

@@ -105,6 +105,16 @@ class Failures:
         job.steps.last_at = now
         return self._lifecycle.restart(now, job, f"{drill.text}; all workers are restarted", after_fault=True)
 
+    def fell_back(self, now: float, job: Job, why: str, *, is_repeated: bool) -> list[Effect]:
+        """Restarts all workers, whose resume is wrong. That is no failure, unless they have forgotten the same fall."""
+        # The ranks are killed at once, so that no handler of the script saves the wrong state.
+        job.script.tracked = True
+        if is_repeated:
+            return self.charged_restart(now, job, why)
+        job.restart.progress.excuse(now, run_of(job, 0))
+        job.steps.last_at = now
+        return self._lifecycle.restart(now, job, why, after_fault=True)
+
     def loop_hangs(self, now: float, job: Job, why: str) -> list[Effect]:
         """Restarts all workers after a hang outside the wrapper, where an in-process restart is not possible."""
         job.restart.hangs = True

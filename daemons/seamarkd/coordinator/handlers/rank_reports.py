@@ -19,6 +19,7 @@ from seamark._protocol.messages import (
     SaveReport,
     TrainingReport,
 )
+from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
@@ -33,9 +34,10 @@ from seamarkd.coordinator.model.training.saves import outage_note, take_report, 
 class RankReports:
     """Handles the reports of ranks."""
 
-    def __init__(self, cluster: Cluster, quarantine: Quarantine) -> None:
+    def __init__(self, cluster: Cluster, quarantine: Quarantine, failures: Failures) -> None:
         self._cluster = cluster
         self._quarantine = quarantine
+        self._failures = failures
 
     def reported(self, now: float, job: Job, message: RankReport) -> list[Effect]:
         """Records a report. A job that has changed is stored, unless the rank's exit is about to do that."""
@@ -48,6 +50,8 @@ class RankReports:
                 has_changed = _take_save(now, job, report)
             case TrainingReport():
                 has_changed = _take_training(job, message.member, report)
+            case ResumeVerdict(restarts=True):
+                return self._take_fall(now, job, message, report)
             case ResumeVerdict():
                 has_changed = self._take_verdict(now, job, message, report)
             case LossReport():
@@ -68,6 +72,14 @@ class RankReports:
             case _:
                 assert_never(report)
         return [persist(job), *self._cluster.notify_followers(job)] if has_changed else []
+
+    def _take_fall(self, now: float, job: Job, message: RankReport, fall: ResumeVerdict) -> list[Effect]:
+        """Restarts a job whose resume has fallen back. Ranks that have judged separately each report that."""
+        if job.state not in ("STARTING", "RUNNING") or not is_from_latest_process(job, message):
+            return []
+        is_repeated = job.checks.has_fall(fall)
+        self._take_verdict(now, job, message, fall)
+        return self._failures.fell_back(now, job, job.checks.kept[-1].verdict.text, is_repeated=is_repeated)
 
     def _take_verdict(self, now: float, job: Job, message: RankReport, verdict: ResumeVerdict) -> bool:
         """Records the verdict on a resume. Returns whether it is new."""

@@ -11,12 +11,16 @@ import pytest
 import torch
 
 import seamark
-from seamark._base.environment import STOP_IF_DIFFERENT
+from seamark._base import ladder
+from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from seamark._base.exceptions import RestartAbort
-from seamark._base.job_settings import PROBE_AT_SIGTERM
+from seamark._base.job_settings import ACCEPT_DIFFERENCE, PROBE_AT_SIGTERM
 from seamark._engine import pacing
+from seamark._engine.fall_back import descent, ending
 from seamark._engine.resume_check import check
 from seamark._storage import traces
+from seamark._storage.disk.object_directory import open_directory
+from seamark._storage.disk.reader import newest_step
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._worker.stops import preemption
 from support.one_rank import Diary, end_job, new_process
@@ -32,6 +36,7 @@ class Failure(Exception):
 @pytest.fixture
 def verdicts(memory, monkeypatch):
     """Returns the verdicts so far. Only the first steps get a snapshot, as if it were expensive."""
+    monkeypatch.setenv(ACCEPT_DIFFERENCE.name, "1")
     diary = Diary()
     monkeypatch.setattr(check, "report_verdict", diary.append)
     monkeypatch.setattr(pacing, "CREDIT", 0.0)
@@ -197,25 +202,70 @@ def test_a_difference_is_not_blamed_on_a_later_exact_resume(verdicts):
     assert [verdict.outcome for verdict in verdicts()] == ["differs", "identical"]
 
 
-def test_stop_if_different_keeps_the_state_from_before_the_resume(verdicts, tmp_path, monkeypatch):
+@pytest.fixture
+def falls(verdicts, monkeypatch):
+    """Lets a resume that differs take a rung, and returns the verdicts."""
+    monkeypatch.delenv(ACCEPT_DIFFERENCE.name)
+    for module in (descent, ending):
+        monkeypatch.setattr(module, "report_verdict", check.report_verdict)
+    return verdicts
+
+
+def test_a_tracked_loop_that_differs_is_replayed_when_the_script_runs_again(falls, tmp_path):
+    LIBC.srand48(0)
+    undisturbed = train(None, hidden=True)
+    end_job()
     fail(tmp_path, hidden=True)
-    monkeypatch.setenv(STOP_IF_DIFFERENT, "1")
+    end_job()
+    with pytest.raises(SystemExit, match=str(RESTART_ALL_EXIT_CODE)):
+        train(tmp_path, hidden=True)
+    end_job()
+    LIBC.srand48(0)
+    assert train(tmp_path, hidden=True) == undisturbed
+    assert [(verdict.rung, verdict.restarts) for verdict in falls()] == [("replay", True), ("replay", False)]
+
+
+def test_a_replay_that_ends_sooner_than_the_first_pass_saves_the_newest_state(falls, tmp_path):
+    fail(tmp_path, 30, hidden=True)
+    with pytest.raises(SystemExit):
+        train(tmp_path, hidden=True)
+    end_job()
+    saved = newest_step(open_directory(str(tmp_path)))
+    train(tmp_path, hidden=True, steps=saved - 1)
+    end_job()
+    assert newest_step(open_directory(str(tmp_path))) == saved - 1
+
+
+def test_a_run_without_a_right_rung_keeps_the_state_from_before_the_resume(falls, tmp_path, monkeypatch):
+    monkeypatch.setattr(ladder, "LONGEST_REPLAY", 0)
+    fail(tmp_path, hidden=True)
     for _ in range(2):
-        with pytest.raises(RestartAbort, match="--stop-if-different has stopped the job"):
+        with pytest.raises(RestartAbort, match="add --accept-difference"):
             train(tmp_path, hidden=True, max_overhead=None, save_every=0)
         end_job()
-    monkeypatch.delenv(STOP_IF_DIFFERENT)
+    monkeypatch.setenv(ACCEPT_DIFFERENCE.name, "1")
     train(tmp_path, hidden=True)
-    found = [(verdict.resumed_from, verdict.outcome) for verdict in verdicts()]
-    assert found == [(found[0][0], "differs")] * 3
+    found = [(verdict.resumed_from, verdict.outcome) for verdict in falls()]
+    assert found == [(found[0][0], "differs")] * 2
 
 
-def test_stop_if_different_lets_an_exact_resume_take_snapshots_again(verdicts, monkeypatch):
-    monkeypatch.setenv(STOP_IF_DIFFERENT, "1")
+def test_sigterm_before_the_verdict_saves_nothing(falls, tmp_path):
+    fail(tmp_path, 30)
+    end_job()
+    saved = newest_step(open_directory(str(tmp_path)))
+    with pytest.raises(SystemExit, match="143"):
+        train(tmp_path, stops_at=saved + 2)
+    preemption._sigterm_received = False
+    end_job()
+    train(tmp_path)
+    assert (falls()[-1].resumed_from, newest_step(open_directory(str(tmp_path)))) == (saved, 40)
+
+
+def test_an_exact_resume_takes_snapshots_again(falls):
     fail(None)
     fail(None, 30, max_overhead=None)
     train(None)
-    first, second = verdicts()
+    first, second = falls()
     assert (first.outcome, second.resumed_from) == ("identical", 30)
 
 

@@ -131,6 +131,11 @@ class Files:
         for table, saved in zip(self._tables, packed, strict=False):
             table.go_back(*saved)
 
+    def start_over(self) -> None:
+        """Removes all rows, because a run that has a state is replayed."""
+        for table in self._tables:
+            table.go_back(0, [])
+
     def _read(self, directory: str) -> dict[str, Any]:
         notes = self._recorded.notes
         prefix = f"{self._note} "

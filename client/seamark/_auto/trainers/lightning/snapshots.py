@@ -226,6 +226,8 @@ class FitLoop:
     def _choose(self, given: Any) -> Any:
         first = self._files.first_checkpoint(given)
         self._left_out = given if self._has_state else None
+        if self._left_out and str(given) != str(first):
+            self._adapter.recorded.given_checkpoint = os.fspath(given)
         run = current_run()
         if run and self._left_out:
             run.before_read(spelled(os.fspath(given)))
@@ -256,7 +258,9 @@ class FitLoop:
             step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
             objects, holders = self._objects(), self._holders()
         adapter.begin(self._name(), step, objects, holders, self._beside, loader=trainer.train_dataloader)
-        if self._left_out and adapter.saved is None:
+        if adapter.run.descent.is_replay and adapter.saved is None:
+            self._files.start_over()
+        elif self._left_out and adapter.saved is None:
             with explained():
                 raise RunRefused(
                     f"the saved state can't be read: to continue from {self._left_out}, remove {adapter.directory}"

@@ -49,6 +49,11 @@ class JobChecks(Struct, frozen=True):
         last = self.kept[-1].verdict
         return last.outcome == DIFFERS and last.resumed_from == verdict.resumed_from and last.rank != verdict.rank
 
+    def has_fall(self, fall: ResumeVerdict) -> bool:
+        """Returns whether a resume from the same step has restarted the job before, to reach the same rung."""
+        earlier = (check.verdict for check in self.kept if check.verdict.restarts)
+        return any((each.resumed_from, each.rung) == (fall.resumed_from, fall.rung) for each in earlier)
+
     def with_verdict(self, verdict: ResumeVerdict, incident: int, date: float) -> JobChecks:
         """Returns these verdicts and a new one, which follows the incident with this number, or none if it is 0."""
         verdict = _bounded(verdict)

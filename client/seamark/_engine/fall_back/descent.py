@@ -1,0 +1,365 @@
+"""`Descent`, which takes one attempt of a run down the ladder.
+
+A fall deletes no state. The newest one stays the newest until the run has come past its step again, so a failure on the
+way leaves the run with the choices that it had before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple, NoReturn
+
+from msgspec.structs import replace
+
+from seamark._base import urls
+from seamark._base.aborts import OtherExperiment, StoppedAsDifferent
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
+from seamark._base.ladder import (
+    FALLS_BACK,
+    Facts,
+    Obstacle,
+    Rung,
+    choose_rung,
+    cost_of,
+    why_no_replay,
+    why_not_snapshot,
+)
+from seamark._base.shown_paths import shown_path
+from seamark._engine.fall_back import ending
+from seamark._engine.fall_back.history import Entry, Failed, History, Replayed
+from seamark._engine.fall_back.history import Found as FoundObstacle
+from seamark._engine.pacing import NEVER, Failures
+from seamark._engine.snapshots import Snapshots
+from seamark._engine.trainings import OpenTraining
+from seamark._protocol.messages import FELL_BACK, ResumeVerdict
+from seamark._state.known_losses import known_edits, listen_to_obstacles
+from seamark._state.loop_position import LoopPlace
+from seamark._state.schema import Metadata, metadata
+from seamark._storage.interface import Found, Template
+from seamark._torch.group import barrier, gather, own_rank, world_size
+from seamark._worker.connection.notices import report_verdict, some, tell_user
+
+BEHIND, UNJUDGED = "the run is behind its newest state", "the verdict is not known yet"
+"""The reasons for which a resume is provisional, in ``Snapshots.holds``."""
+ANNOUNCED = "announced fall"
+"""The area in the host's memory with the rung that the last attempt has fallen to, and has told the user of."""
+
+
+class ScriptSide:
+    """What a fall needs from the script around a loop. This base class, which ``track`` uses, knows nothing of it."""
+
+    @property
+    def own_checkpoint(self) -> str:
+        """A checkpoint of this loop that the script's setup code has looked for or loaded; empty if there is none."""
+        return ""
+
+    @property
+    def has_loaded_later_files(self) -> bool:
+        """Whether the code before the loop has loaded a file that the run has written after that code first ran."""
+        return False
+
+    @property
+    def options_to_change(self) -> tuple[str, ...]:
+        """The options of ``seamark run`` that start a new run from this one; empty if that is not supported."""
+        return ()
+
+    def take_back_attempt(self) -> None:
+        """Takes back what the steps of this attempt have done to the script's files."""
+
+    def leave_to_script(self) -> None:
+        """Has later attempts show the script its own checkpoints, and restore nothing."""
+
+
+class _Told(NamedTuple):
+    """What a rank contributes to the choice of a rung."""
+
+    entries: set[Entry]
+    announced: bytes
+    own_checkpoint: str
+    has_loaded_later_files: bool
+    edits: tuple[str, ...]
+    seconds: float
+
+
+class Descent:
+    """The place of one attempt on the ladder. Construct it, and call its methods, on all ranks.
+
+    Args:
+        newest: the run's newest state, if it has any.
+        is_asked_for: whether the user has chosen that state, so that the run resumes from it in any case.
+        loaded_step: as in ``ResumableRun.restore``.
+
+    Attributes:
+        rung: how this attempt continues, after `choose`.
+        newest_step: the step of the newest state; 0 without one.
+        follows_fall: whether the last attempt has ended in a fall, and not in a failure.
+    """
+
+    def __init__(
+        self,
+        training: OpenTraining,
+        snapshots: Snapshots,
+        script: ScriptSide,
+        newest: Found | None,
+        *,
+        is_asked_for: bool,
+        loaded_step: int,
+    ) -> None:
+        self._snapshots = snapshots
+        self._script = script
+        self._loaded_step = loaded_step
+        saved = metadata(newest.state) if newest and isinstance(newest.state, dict) else Metadata()
+        directory = training.directory and urls.absolute(training.directory)
+        self._history = History(saved.get("trace") or training.job, training.memory, directory)
+        self._announcement = training.memory.area(ANNOUNCED) if training.memory else None
+        self.rung = Rung.SNAPSHOT
+        self.newest_step = newest.step if newest else 0
+        self._step = self.newest_step
+        """The step from which this attempt continues."""
+        self._origin, seconds = _progress_of(saved)
+        told = self._exchange(seconds, has_state=newest is not None)
+        self._announced = max(each.announced for each in told)
+        self.follows_fall = bool(self._announced)
+        self._own_checkpoint = max(each.own_checkpoint for each in told)
+        self._edits = list(dict.fromkeys(edit for each in told for edit in each.edits))
+        self._seconds = told[0].seconds
+        self._has_loaded_later_files = any(each.has_loaded_later_files for each in told)
+        has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
+        self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
+        self._anchor_step = self.newest_step if saved.get("begins_epoch") else None
+        self._began = time.monotonic()
+
+    def _exchange(self, seconds: float, *, has_state: bool) -> list[_Told]:
+        history = self._history
+        history.read_memory()
+        if has_state and own_rank() == 0:
+            history.read_directory()
+        announced = self._announcement.read_header() if self._announcement else b""
+        script = self._script
+        own_checkpoint = script.own_checkpoint if has_state else ""
+        own = _Told(history.entries, announced, own_checkpoint, script.has_loaded_later_files, known_edits(), seconds)
+        told: list[_Told] = gather(own)
+        history.entries = set().union(*(each.entries for each in told))
+        if announced:
+            self._announce(b"")
+        return told
+
+    def _facts(self) -> Facts:
+        history = self._history
+        # A framework that has loaded a later checkpoint than at first has resumed by itself already.
+        has_moved_on = self._origin is not None and self._loaded_step > self._origin
+        is_at_origin = self._origin in (None, self._loaded_step)
+        return Facts(
+            failed=history.failed,
+            obstacles=history.obstacles,
+            has_anchor=self._anchor_step is not None,
+            can_replay=is_at_origin and not self._has_loaded_later_files,
+            seconds=self._seconds,
+            replayed_seconds=history.replayed_seconds,
+            can_resume_itself=bool(self._own_checkpoint) or has_moved_on,
+            accepts_difference=ACCEPT_DIFFERENCE.read(),
+        )
+
+    # --- the start of the attempt --------------------------------------------------------------------------
+
+    def choose(self, newest: Found | None, template: Template) -> Found | None:
+        """Returns the state to continue from, or None to begin again. If neither can be right, the attempt ends."""
+        if not self._is_on:
+            return newest
+        anchors = self._snapshots.anchors
+        if self._anchor_step is None:
+            self._anchor_step = anchors.find(self.newest_step)
+        if self._anchor_step is not None and self._anchor_step < self._loaded_step:
+            self._anchor_step = None
+        self.rung = choose_rung(self._facts())
+        found = newest
+        if self.rung is Rung.ANCHOR and self._anchor_step is not None and self._anchor_step < self.newest_step:
+            found = anchors.read(template, self._anchor_step)
+            if found is None:
+                self._anchor_step = None
+                self.rung = choose_rung(self._facts())
+        if self.rung is Rung.SNAPSHOT or (self.rung is Rung.ANCHOR and found is newest):
+            return newest
+        self._descend(why_not_snapshot(self._facts()))
+        return found if self.rung is Rung.ANCHOR else None
+
+    def _descend(self, cause: str) -> None:
+        """Goes on below the newest state in this process, or ends the attempt if the rung needs that."""
+        self._step = self._step_of(self.rung)
+        fall = self._fall(ResumeVerdict(self._step, FELL_BACK, ""), self.rung, cause)
+        if self.rung is Rung.STOP:
+            raise self._reason_to_stop(cause, self._facts())
+        if self.rung is Rung.OWN_RESUME and self._own_checkpoint:
+            self._restart(fall, self.rung, is_together=True, can_raise=True)
+        self._snapshots.holds.add(BEHIND)
+        if own_rank() == 0:
+            if self.rung is Rung.REPLAY:
+                self._history.add(Replayed(self._history.run, repr(time.time()), self._seconds))
+            if self._announced != b"%d" % self.rung:
+                report_verdict(fall)
+
+    def begin(self, saved: Metadata | None, step: int, *, is_of_parent: bool) -> Callable[[], tuple[int | None, float]]:
+        """Notes that the loop begins at ``step``, from the state ``saved`` or without one.
+
+        Returns the function that gives the current value of ``Metadata.progress``.
+        """
+        history = self._history
+        wants_anchors = any(each.rung is Rung.ANCHOR for each in history.obstacles) or Rung.SNAPSHOT in history.failed
+        self._snapshots.anchors.is_needed = wants_anchors and Rung.ANCHOR not in history.failed
+        if is_of_parent:
+            origin, seconds = None, 0.0
+        elif saved is not None:
+            origin, seconds = _progress_of(saved)
+        elif self.rung is Rung.OWN_RESUME:
+            origin, seconds = self._origin, self._seconds
+        else:
+            origin, seconds = step, 0.0
+        self._began = began = time.monotonic() - seconds
+        self._listen()
+        if self.is_behind:
+            self.plan_snapshot(self.newest_step + 1)
+        return lambda: (origin, time.monotonic() - began)
+
+    @property
+    def run_id(self) -> str:
+        """The id that the run's states and traces have."""
+        return self._history.run
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether the run has a state, but begins again."""
+        return self.rung is Rung.REPLAY
+
+    # --- in the training loop ------------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        """Has each obstacle of this process stored with the run, and its cost told, until the loop ends."""
+        listen_to_obstacles(self._note_obstacle)
+
+    def _note_obstacle(self, obstacle: Obstacle) -> None:
+        history = self._history
+        # The name of a file may have bytes that JSON can't carry.
+        obstacle = obstacle._replace(cause=obstacle.cause.encode(errors="backslashreplace").decode())
+        history.read_memory()
+        if obstacle not in history.obstacles:
+            history.add(FoundObstacle(history.run, obstacle))
+            if not ACCEPT_DIFFERENCE.read():
+                tell_user(cost_of(obstacle, time.monotonic() - self._began))
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether no state of this attempt may be saved yet, not even after SIGTERM."""
+        return not self._snapshots.holds.isdisjoint((BEHIND, UNJUDGED))
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the run has fallen, and has not come past its newest state yet."""
+        return BEHIND in self._snapshots.holds
+
+    def before_step(self, step: int) -> int:
+        """Allows snapshots again once they are newer than all states. Returns the next step that needs this call."""
+        self._listen()
+        if self.is_behind and step > self.newest_step:
+            # The thread of the votes reads the holds.
+            self._snapshots.last_vote()
+            self.end_hold()
+        return self.newest_step + 1 if self.is_behind else NEVER
+
+    def plan_snapshot(self, step: int) -> None:
+        """Postpones the snapshot of the step that has failed to ``step``, the first that a hold does not prevent."""
+        self._snapshots.failed_step = max(self._snapshots.failed_step, step)
+
+    def end_hold(self) -> None:
+        """Allows snapshots again."""
+        self._snapshots.holds.discard(BEHIND)
+
+    # --- a resume that differs -----------------------------------------------------------------------------
+
+    @property
+    def can_fall(self) -> bool:
+        """Whether a resume that differs ends this attempt."""
+        return self._is_on and self.rung <= Rung.ANCHOR and not ACCEPT_DIFFERENCE.read()
+
+    def fall(self, verdict: ResumeVerdict, *, is_together: bool, can_raise: bool) -> NoReturn:
+        """Ends this attempt, whose resume differs, so that the next one takes a lower rung or the job stops.
+
+        Args:
+            is_together: whether all ranks call this. Otherwise this rank has judged for itself.
+            can_raise: whether an exception would reach the script.
+        """
+        history = self._history
+        self._script.take_back_attempt()
+        facts = self._facts()._replace(differs_after_edit=bool(self._edits))
+        # The edit may be the only cause, and the user may undo it.
+        if not self._edits:
+            failed = [Rung.SNAPSHOT, Rung.ANCHOR] if self._step == self._anchor_step else [Rung.SNAPSHOT]
+            stored = [history.add(Failed(history.run, rung)) for rung in failed]
+            # A restart that knows nothing of this fall would resume in the same way, for ever.
+            facts = self._facts()._replace(failed=history.failed if all(stored) else set(Rung))
+        rung = choose_rung(facts)
+        if rung is not Rung.STOP:
+            fall = self._fall(verdict, rung, verdict.text)
+            self._restart(fall, rung, is_together=is_together, can_raise=can_raise)
+        if own_rank() == 0 or not is_together:
+            report_verdict(verdict)
+        if is_together:
+            # The end of the job must not overtake the verdict.
+            barrier()
+        cause = f"the resumed run differs from step {verdict.differs_at} on"
+        ending.stop(self._reason_to_stop(cause, facts), can_raise=can_raise)
+
+    def _restart(self, fall: ResumeVerdict, rung: Rung, *, is_together: bool, can_raise: bool) -> NoReturn:
+        if rung is Rung.OWN_RESUME and self._own_checkpoint:
+            self._script.leave_to_script()
+        self._announce(b"%d" % rung)
+        if is_together:
+            # The report ends all ranks, so each must have stored its notes.
+            barrier()
+        ending.restart(replace(fall, restarts=True), reports=own_rank() == 0 or not is_together, can_raise=can_raise)
+
+    def _announce(self, rung: bytes) -> None:
+        with contextlib.suppress(OSError):
+            if self._announcement:
+                self._announcement.write_header(rung)
+
+    def _step_of(self, rung: Rung) -> int:
+        return self._anchor_step if rung is Rung.ANCHOR and self._anchor_step else self._loaded_step
+
+    def _fall(self, verdict: ResumeVerdict, rung: Rung, cause: str) -> ResumeVerdict:
+        """Returns ``verdict`` as the report of a fall to ``rung``."""
+        if rung is Rung.ANCHOR:
+            place = f" at step {self._anchor_step}"
+        elif rung is Rung.OWN_RESUME and self._own_checkpoint:
+            place = f" {shown_path(self._own_checkpoint)}"
+        elif rung is Rung.REPLAY and self._origin is None:
+            place = " from its parent's checkpoint"
+        else:
+            place = f" from step {self._loaded_step}"
+        text = f"the run {FALLS_BACK.get(rung, 'stops')}{place}, because {cause}"
+        return replace(verdict, outcome=FELL_BACK, text=text, rung=rung.name.lower().replace("_", " "))
+
+    def _reason_to_stop(self, cause: str, facts: Facts) -> StoppedAsDifferent | OtherExperiment:
+        if facts.differs_after_edit and (options := self._script.options_to_change):
+            return OtherExperiment.because(f"{cause}, after a change of {some(self._edits, ', ')}", options)
+        return StoppedAsDifferent(
+            f"the run can't continue exactly, because {cause}. It is not replayed, because {why_no_replay(facts)}. "
+            f"The state of step {self.newest_step} is kept. To continue from it nevertheless, add --accept-difference, "
+            f"or set {ACCEPT_DIFFERENCE}=1"
+        )
+
+
+def _progress_of(saved: Metadata) -> tuple[int | None, float]:
+    """Returns ``Metadata.progress``. For a state without it, the run's failure history has an upper bound."""
+    if "progress" in saved:
+        origin, seconds = saved["progress"]
+        return origin, seconds
+    return 0, Failures(*saved["failures"]).seconds if "failures" in saved else math.inf
+
+
+def _has_ended(saved: Metadata) -> bool:
+    """Returns whether a state is from after the last step of its training, so that a resume makes no step from it."""
+    has_ended, _ = saved.get("loop", (False, {}))
+    return has_ended or LoopPlace(*saved.get("place", ())).has_ended

@@ -1,0 +1,124 @@
+"""Stores what a run has learned about its resumes: the rungs that have failed, its obstacles and its replays.
+
+Entries are only ever added, so any rank may write one at any time, and the ranks agree by uniting what they find. Each
+entry is a line in the host's memory, and the JSON file ``seamark-traces/ladder-CHECKSUM`` beside the checkpoints. It is
+a stored format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import zlib
+from collections.abc import Iterable
+
+import msgspec
+
+from seamark._base.ladder import Obstacle, Rung
+from seamark._base.urls import is_url
+from seamark._objects.locations import any_store
+from seamark._storage.traces import FOLDER, PATIENCE
+from seamark._worker.host.host_memory import HostMemory
+
+AREA = "ladder"
+PREFIX = "ladder-"
+
+
+class Entry(msgspec.Struct, frozen=True, tag=True):
+    """The field of all entries. ``run`` is the id that the run's states and traces have too."""
+
+    run: str
+
+
+class Failed(Entry, frozen=True):
+    """Records that a resume from this rung has differed."""
+
+    rung: Rung
+
+
+class Found(Entry, frozen=True):
+    """Records an obstacle."""
+
+    obstacle: Obstacle
+
+
+class Replayed(Entry, frozen=True):
+    """Records that the ``attempt`` has begun to repeat ``seconds`` of training."""
+
+    attempt: str
+    seconds: float
+
+
+_DECODER = msgspec.json.Decoder(Failed | Found | Replayed)
+
+
+class History:
+    """The entries of one run, as one rank knows them.
+
+    Args:
+        run: as in `Entry`. Entries of other runs are ignored.
+        memory: the run's host memory, if it has any.
+        directory: the absolute path or URL of the checkpoints; empty if there are none.
+    """
+
+    def __init__(self, run: str, memory: HostMemory | None, directory: str) -> None:
+        self.run = run
+        self._area = memory.area(AREA) if memory else None
+        self._directory = directory
+        self.entries: set[Entry] = set()
+
+    def read_memory(self) -> None:
+        """Adds the entries that the ranks of this host have written."""
+        if self._area:
+            self._take(self._area.read_appended(0).splitlines())
+
+    def read_directory(self) -> None:
+        """Adds the entries beside the checkpoints. If they are lost, the verdict has to find the same again."""
+        if not self._directory:
+            return
+        with contextlib.suppress(OSError):
+            store = any_store(self._directory, PATIENCE)
+            names = [name for name in store.listing(FOLDER).objects if name.startswith(PREFIX)]
+            self._take(store.get(f"{FOLDER}/{name}") for name in names)
+
+    def _take(self, texts: Iterable[bytes]) -> None:
+        for text in texts:
+            with contextlib.suppress(msgspec.DecodeError):
+                entry = _DECODER.decode(text)
+                if entry.run == self.run:
+                    self.entries = self.entries | {entry}
+
+    def add(self, entry: Entry) -> bool:
+        """Stores an entry unless it is known, and returns whether a later attempt can find it."""
+        self.read_memory()
+        if entry in self.entries:
+            return True
+        self.entries = self.entries | {entry}
+        text = msgspec.json.encode(entry)
+        is_stored = False
+        with contextlib.suppress(OSError):
+            if self._area:
+                with self._area.locked():
+                    self._area.append(text + b"\n")
+                is_stored = True
+        # The user may have deleted the directory.
+        if is_url(self._directory) or os.path.isdir(self._directory):
+            with contextlib.suppress(OSError):
+                any_store(self._directory, PATIENCE).put(f"{FOLDER}/{PREFIX}{zlib.crc32(text):08x}", text)
+                is_stored = True
+        return is_stored
+
+    @property
+    def failed(self) -> set[Rung]:
+        """The rungs from which a resume has differed."""
+        return {entry.rung for entry in self.entries if isinstance(entry, Failed)}
+
+    @property
+    def obstacles(self) -> list[Obstacle]:
+        """The run's obstacles, in an order that is the same on all ranks."""
+        return sorted(entry.obstacle for entry in self.entries if isinstance(entry, Found))
+
+    @property
+    def replayed_seconds(self) -> float:
+        """The training time that all replays together have repeated."""
+        return sum(sorted(entry.seconds for entry in self.entries if isinstance(entry, Replayed)))

@@ -1,0 +1,192 @@
+"""A resume that is wrong falls back, until one is right or the job stops. One rank, without daemons."""
+
+from pathlib import Path
+
+import pytest
+
+from seamark._base.environment import RESTART_ALL_EXIT_CODE as FELL
+from seamark._base.ladder import FALLS_BACK, Rung
+from support.trials import ABORTED, KILLED, read, tree
+
+SCRIPT = """\
+import ctypes, os, signal, torch
+from parts import build, finish, update
+from seamark._base import ladder
+from seamark._state.known_losses import note_edit, note_obstacle
+from seamark._storage.disk.disk_storage import wait_for_writes
+
+libc = ctypes.CDLL(None)
+libc.srand48(1)
+model, optimizer = build()
+first = 0
+{setup}
+with open("log.csv", "a" if first else "w") as log:
+    for epoch in range(first, 4):
+        {top}
+        for step in range(6):
+            loss = update(optimizer, model(torch.randn(4, 4)).square().mean() * libc.lrand48() / 2**30)
+            print(epoch, step, loss, sep=",", file=log, flush=True)
+            wait_for_writes()
+            {step}
+        {end}
+finish(model)
+"""
+"""No snapshot has the state of the generator in C."""
+SEEDED_IN_EACH_EPOCH = "libc.srand48(epoch)"
+NO_REPLAY = "ladder.LONGEST_REPLAY = 0"
+OWN_RESUME = f"""{NO_REPLAY}
+if os.path.exists("last.pt"):
+    saved = torch.load("last.pt")
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    first = saved["epoch"] + 1"""
+SAVE = 'torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}, "last.pt")'
+AFTER_STEP_15 = 2 * 16
+
+
+def write(script: Path, setup: str = "", *, top: str = "", step: str = "", end: str = "") -> None:
+    script.write_text(SCRIPT.format(setup=setup, top=top, step=step, end=end))
+
+
+def obstacle(rung: Rung, *, is_certain: bool) -> str:
+    return f"note_obstacle(ladder.Obstacle('the generator in C', ladder.Rung.{rung.name}, {is_certain}))"
+
+
+def falls(out: Path) -> list[Rung]:
+    return [rung for line in read(out).splitlines() for rung, words in FALLS_BACK.items() if words in line]
+
+
+def updates(out: Path) -> int:
+    return read(out, "moments").count("u")
+
+
+def check_like_plain_python(trial, out: Path, script: Path) -> None:
+    assert trial(plain := out.with_name("plain"), script, resumes=False) == 0, read(plain)
+    assert tree(out) == tree(plain), read(out)
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    return tmp_path / "out"
+
+
+def test_a_replay_leaves_no_trace_of_the_wrong_resume(trial, out, script):
+    write(script, step="open(f'sample-{loss:.6f}.bin', 'wb').write(bytes(100))")
+    assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    assert falls(out) == [Rung.REPLAY]
+    check_like_plain_python(trial, out, script)
+
+
+@pytest.mark.parametrize("is_new_job", [False, True])
+@pytest.mark.parametrize("kill_at", [2 * 5, 2 * 23], ids=["in the replay", "after the replay"])
+def test_a_later_failure_skips_the_rung_that_has_failed(trial, out, script, is_new_job, kill_at):
+    write(script)
+    assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, kill_at)] == [KILLED, FELL, KILLED], read(out)
+    if is_new_job:
+        assert trial(out, script, ends_job=True) == 0
+    assert trial(out, script) == 0, read(out)
+    assert falls(out) == [Rung.REPLAY, Rung.REPLAY]
+    check_like_plain_python(trial, out, script)
+
+
+def test_a_wrong_resume_goes_to_the_anchor_first(trial, out, script):
+    write(script, top=SEEDED_IN_EACH_EPOCH)
+    variables = {"SEAMARK_SAVE_EVERY": "0"}
+    assert trial(out, script, kill_at=AFTER_STEP_15, variables=variables) == KILLED
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    assert falls(out) == [Rung.ANCHOR]
+    assert updates(out) == 16 + 1 + 12
+    check_like_plain_python(trial, out, script)
+
+
+def test_a_wrong_anchor_falls_further(trial, out, script):
+    write(script)
+    assert trial(out, script, kill_at=AFTER_STEP_15, variables={"SEAMARK_SAVE_EVERY": "0"}) == KILLED
+    assert [trial(out, script) for _ in range(3)] == [FELL, FELL, 0], read(out)
+    assert falls(out) == [Rung.ANCHOR, Rung.REPLAY]
+    check_like_plain_python(trial, out, script)
+
+
+@pytest.mark.parametrize("is_certain", [False, True])
+@pytest.mark.parametrize(("rung", "repeated"), [(Rung.ANCHOR, 4), (Rung.REPLAY, 16)])
+def test_an_obstacle_chooses_the_first_rung_of_a_later_job(trial, out, script, rung, repeated, is_certain):
+    write(script, top=SEEDED_IN_EACH_EPOCH, step=obstacle(rung, is_certain=is_certain))
+    assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
+    assert trial(out, script, ends_job=True) == 0
+    assert trial(out, script) == 0, read(out)
+    assert (falls(out), updates(out)) == ([rung], 24 + repeated)
+    assert read(out).count("the generator in C, so a failure") == 1
+    check_like_plain_python(trial, out, script)
+
+
+def test_a_suspicion_alone_stops_nothing(trial, out, script):
+    write(script, NO_REPLAY, step=f"libc.srand48(1); {obstacle(Rung.REPLAY, is_certain=False)}")
+    assert [trial(out, script, kill_at=AFTER_STEP_15), trial(out, script)] == [KILLED, 0], read(out)
+    assert not falls(out)
+    check_like_plain_python(trial, out, script)
+
+
+def test_a_script_with_its_own_resume_does_what_it_does_without_seamark(trial, out, script):
+    write(script, OWN_RESUME, end=SAVE)
+    assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, 2 * 8, 0)] == [KILLED, FELL, KILLED, 0], read(
+        out
+    )
+    assert falls(out) == [Rung.OWN_RESUME]
+    plain = out.with_name("plain")
+    assert [trial(plain, script, kill_at=at, resumes=False) for at in (AFTER_STEP_15, 2 * 8, 0)] == [KILLED, KILLED, 0]
+    assert read(out, "result") == read(plain, "result")
+    assert not list(out.glob("_seamark*"))
+
+
+def test_the_last_rung_keeps_the_state_for_the_option(trial, out, script):
+    write(script, NO_REPLAY)
+    assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
+    for _ in range(2):
+        assert trial(out, script) == ABORTED, read(out)
+        assert "The state of step 15 is kept. To continue from it nevertheless, add --accept-difference" in read(out)
+        (out / "terminal").unlink()
+        assert trial(out, script, ends_job=True) == 0
+    before = updates(out)
+    assert trial(out, script, variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == 0, read(out)
+    assert updates(out) - before == 24 - 15
+    assert len(read(out, "log.csv").splitlines()) == 24
+
+
+def test_a_difference_after_an_edit_stops_and_is_not_held_against_the_run(trial, out, script):
+    write(script, "if os.environ.get('EDITED'): note_edit('train.py'); libc.srand48(2)", step="libc.srand48(1)")
+    assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
+    assert trial(out, script, variables={"EDITED": "1"}) == ABORTED, read(out)
+    assert "after a change of train.py" in read(out)
+    assert trial(out, script) == 0, read(out)
+    assert not falls(out)
+    check_like_plain_python(trial, out, script)
+
+
+@pytest.mark.parametrize("leaves", ["", "if (epoch, step) == (3, 5): raise SystemExit"], ids=["its end", "an exit"])
+def test_a_loop_that_ends_before_the_verdict_still_falls(trial, out, script, leaves):
+    write(script, step=leaves)
+    assert trial(out, script, kill_at=2 * 24) == KILLED
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    check_like_plain_python(trial, out, script)
+
+
+def test_sigterm_in_a_replay_keeps_the_newest_state(trial, out, script):
+    write(script, step="if os.path.exists('../stop') and step == 2: os.kill(os.getpid(), signal.SIGTERM)")
+    assert [trial(out, script, kill_at=AFTER_STEP_15), trial(out, script)] == [KILLED, FELL]
+    (stop := out.with_name("stop")).touch()
+    assert trial(out, script) == 143, read(out)
+    stop.unlink()
+    assert trial(out, script, ends_job=True) == 0
+    before = updates(out)
+    assert trial(out, script, variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == 0, read(out)
+    assert updates(out) - before == 24 - 15
+
+
+def test_each_training_of_a_script_has_a_ladder_of_its_own(trial, out, script):
+    earlier = "for _ in range(5): update(optimizer, model(torch.randn(4, 4)).square().mean())"
+    write(script, earlier)
+    assert trial(out, script, kill_at=2 * 5 + AFTER_STEP_15) == KILLED
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    assert updates(out) == (5 + 16) + (1 + 1) + (1 + 24)
+    check_like_plain_python(trial, out, script)
