@@ -23,14 +23,14 @@ class RunPhase(Enum):
     """The code before the first training loop, in a replay."""
     SEEKING = auto()
     """A training loop in a replay, before its state is loaded."""
-    LATER_WEIGHTS = auto()
-    """Code before the saved position, such as the start of an epoch, which runs with the weights of the saved step."""
+    REPEATED_TOP = auto()
+    """Code before the saved position that runs again, such as the top of an epoch. It keeps the files that it wrote."""
     REPEATED_STEPS = auto()
     """The last steps of a training loop that had ended before the failure."""
     REPEATED_AFTER_LOOP = auto()
     """The code after such a loop."""
     UNRECORDED_RERUN = auto()
-    """As `LATER_WEIGHTS`, on a host that has a state but no record of the earlier attempts, and so does not replay."""
+    """As `REPEATED_TOP`, on a host that has a state but no record of the earlier attempts, and so does not replay."""
 
 
 class RunEvent(Enum):
@@ -47,13 +47,13 @@ class RunEvent(Enum):
 
 
 REPEATED_CODE = (RunPhase.REPEATED_SETUP, RunPhase.REPEATED_AFTER_LOOP)
-REPEATED_LOOP = (RunPhase.SEEKING, RunPhase.LATER_WEIGHTS, RunPhase.REPEATED_STEPS)
+REPEATED_LOOP = (RunPhase.SEEKING, RunPhase.REPEATED_TOP, RunPhase.REPEATED_STEPS)
 REPLAY = (*REPEATED_CODE, *REPEATED_LOOP)
 NEW_LOOP = (RunPhase.TRAINING, RunPhase.UNRECORDED_RERUN)
 NO_REPLAY = (RunPhase.FIRST_SETUP, *NEW_LOOP, RunPhase.AFTER_LOOP)
 IN_LOOP = (*NEW_LOOP, *REPEATED_LOOP)
 AFTER_ANY_LOOP = (RunPhase.AFTER_LOOP, RunPhase.REPEATED_AFTER_LOOP)
-RERUN = (RunPhase.LATER_WEIGHTS, RunPhase.UNRECORDED_RERUN)
+RERUN = (RunPhase.REPEATED_TOP, RunPhase.UNRECORDED_RERUN)
 
 _ROWS: list[tuple[tuple[RunPhase, ...], RunEvent, RunPhase]] = [
     # A loop may begin or end in any phase, because a trainer can run inside another training.
@@ -63,8 +63,8 @@ _ROWS: list[tuple[tuple[RunPhase, ...], RunEvent, RunPhase]] = [
     (REPLAY, RunEvent.LOOP_BEGUN, RunPhase.SEEKING),
     (REPLAY, RunEvent.LOOP_ENDED, RunPhase.REPEATED_AFTER_LOOP),
     (REPLAY, RunEvent.FIRST_LOOP_DROPPED, RunPhase.REPEATED_SETUP),
-    ((RunPhase.SEEKING, RunPhase.LATER_WEIGHTS), RunEvent.CODE_RERUNS, RunPhase.LATER_WEIGHTS),
-    ((RunPhase.SEEKING, RunPhase.LATER_WEIGHTS), RunEvent.EARLIER_LOOP_RESTORED, RunPhase.REPEATED_STEPS),
+    ((RunPhase.SEEKING, RunPhase.REPEATED_TOP), RunEvent.CODE_RERUNS, RunPhase.REPEATED_TOP),
+    ((RunPhase.SEEKING, RunPhase.REPEATED_TOP), RunEvent.EARLIER_LOOP_RESTORED, RunPhase.REPEATED_STEPS),
     (NEW_LOOP, RunEvent.CODE_RERUNS, RunPhase.UNRECORDED_RERUN),
     (NEW_LOOP, RunEvent.EARLIER_LOOP_RESTORED, RunPhase.TRAINING),
     ((RunPhase.REPEATED_SETUP,), RunEvent.REPLAY_ENDED, RunPhase.FIRST_SETUP),

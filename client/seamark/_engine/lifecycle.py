@@ -103,7 +103,7 @@ class LoopRecord(ScriptSide):
         """Notes, on all ranks, that ``state`` has the saved values of ``step``."""
 
     def begin_rerun(self, snapshot_at: float) -> None:
-        """Notes that the script's code is about to run again, with later weights than the first time."""
+        """Notes that code before the saved position is about to run again."""
 
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Notes that the loop continues from ``saved``, or starts without a saved state if that is None."""
@@ -191,6 +191,7 @@ class Lifecycle:
         with explained(), self._refusing():
             found = run.restore(state, max_overhead=max_overhead, bad_steps=bad_steps, loaded_step=loaded_step)
             self._note_gradient = run.guard.note_gradient
+            state.first_weights.has_room_for = lambda size: run.snapshots.memory.has_room_for(size)
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
             self._latest = self._begin_error_reports(saved, is_restored=found is not None)
@@ -255,7 +256,7 @@ class Lifecycle:
             self.run.snapshots.anchors.note_epoch(self.run.step)
 
     def code_reruns(self) -> None:
-        """Reports that code before the saved position is about to run with the saved weights."""
+        """Reports that code before the saved position is about to run again."""
         self._report(LoopEvent.CODE_RERUNS)
 
     def position_reached(self, loaders: Sequence[Batches[Any]] = ()) -> None:
@@ -269,6 +270,7 @@ class Lifecycle:
     def _load_state(self) -> None:
         assert self.pending is not None
         pending, self.pending = self.pending, None
+        self._state.first_weights.stop()
         self._record.resume(pending.saved, self.run.step)
         with explained():
             pending.load(self._loaders)
@@ -456,6 +458,8 @@ class Lifecycle:
             case Effect.RELEASE_STATE:
                 self.pending, self.run.is_in_step, self._is_idle = None, False, False
                 self._note_gradient = _do_nothing
+                if "_state" in vars(self):
+                    self._state.first_weights.forget()
                 for name in ("_state", "_duties"):
                     vars(self).pop(name, None)
 

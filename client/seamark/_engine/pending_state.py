@@ -10,6 +10,7 @@ from seamark._base.aborts import RunRefused
 from seamark._base.shown_paths import shown_path
 from seamark._engine.resumable_run import Found
 from seamark._engine.training_run import TrainingRun
+from seamark._state.first_weights import Stretch
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.resizing import RESIZING
@@ -62,6 +63,7 @@ class PendingState:
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
                 "directory of its own"
             )
+        objects.first_weights.load(self.saved)
         if "levels" in self.saved:
             self._state = objects.unchanged.put_into(self._state, self._where)
         objects.check_fit(self._state, self._where)
@@ -78,6 +80,7 @@ class PendingState:
     def pass_loop(self) -> None:
         """Loads the saved weights for the code after a loop that is skipped because it had already finished."""
         self.go_back_to(None)
+        self.begin_rerun(None)
         if own_rank() == 0:
             tell_user(
                 "the training resumes in a later loop. The earlier loops are skipped, and the code after them runs "
@@ -94,6 +97,13 @@ class PendingState:
             self._objects.preview(self._state)
         if moment:
             self._objects.go_back(moment, self._state)
+
+    def begin_rerun(self, stretch: Stretch | None) -> None:
+        """Loads the weights that ``stretch`` has used the first time. Call it after the other preparations.
+
+        None stands for code whose weights are never kept, such as a step.
+        """
+        self._objects.begin_rerun(stretch, self._state)
 
     def go_back_to_variables(self, small: Mapping[str, Any]) -> None:
         """Prepares for code that runs again before the loop resumes.

@@ -35,7 +35,7 @@ class LoopEvent(Enum):
     STATE_FOUND = auto()
     LOOP_ENTERED = auto()
     CODE_RERUNS = auto()
-    """Code before the saved position is about to run with the saved weights."""
+    """Code before the saved position is about to run again."""
     POSITION_REACHED = auto()
     HOOK_FAILED = auto()
     """Seamark had an internal error outside of its collectives, so the ranks still agree on the next one."""
@@ -56,7 +56,7 @@ class Effect(Enum):
     RESTORE_SIGTERM = auto()
     """Let SIGTERM end the process again."""
     BEGIN_RERUN = auto()
-    """Protect the script's files from code that runs with later weights than it had the first time."""
+    """Protect the script's files from code that runs again, and has written them already."""
     LOAD_STATE = auto()
     """Take the script's files back to the saved step, and load the state."""
     END_CHECK = auto()

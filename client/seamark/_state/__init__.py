@@ -12,6 +12,7 @@ state, ``random_numbers``.
 Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, ``unchanged`` omits frozen weights,
 ``last_bits`` compares them across hardware, and ``finite`` detects NaN and inf. During a restore, ``in_place``
 preserves tensor addresses and ``restore_check`` verifies the result. ``changes`` applies new settings to it.
+``first_weights`` keeps the weights for code that runs again before the restore.
 ``known_losses`` tells the verdict what a restore has lost.
 ``logger_flush`` flushes the script's loggers before a snapshot.
 

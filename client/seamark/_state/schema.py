@@ -191,6 +191,8 @@ class Metadata(TypedDict, total=False):
     """The fields of this rank's latest ``StepSize``, by which a later job notices another global batch size."""
     resting_loaders: dict[str, Any]
     """The state of the loaders that a trainer holds besides that of its training (``loaders/resting.py``)."""
+    first_weights: list[tuple[int, int, dict[str, dict[str, torch.Tensor]]]]
+    """Each stretch of code that a resume runs again, and the weights that it has used (``first_weights.py``)."""
     begins_epoch: bool
     """Whether the state is from the start of an epoch, as an anchor is."""
     progress: tuple[int | None, float]

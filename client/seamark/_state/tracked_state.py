@@ -20,6 +20,7 @@ from seamark._state import megatron
 from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import from_bytes, pack, to_bytes
+from seamark._state.first_weights import FirstWeights, Stretch
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
 from seamark._state.loaders import endless
@@ -88,6 +89,7 @@ class TrackedState(LoopState):
         """The script's tracked variables; None until `keep_variables` is called."""
         self._flush_loggers = LoggerFlush(())
         self.unchanged = UnchangedTensors(self.state)
+        self.first_weights = FirstWeights(self.state, left_out, lambda entry, name: own.unchanged.has(entry, name))
         self.step_meter = StepMeter()
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
@@ -169,6 +171,8 @@ class TrackedState(LoopState):
     @property
     def is_mid_step(self) -> bool:
         """Whether the step in progress has state that no snapshot would have."""
+        if self.first_weights.delay_snapshot:
+            return True
         return self.is_cut_short or self.gradients.are_hidden or bool(self.state.scaler_stages())
 
     def before_snapshot(self) -> None:
@@ -203,6 +207,7 @@ class TrackedState(LoopState):
             packed |= entries(step_size=tuple(self.step_meter.latest))
         if self.concession:
             packed |= entries(concession=self.concession)
+        packed |= self.first_weights.packed()
         if self.begins_epoch():
             packed |= entries(begins_epoch=True)
         if self.has_drill:
@@ -265,6 +270,11 @@ class TrackedState(LoopState):
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
                 value.load_state_dict(self.state.on_devices(name, copied(saved[name]), saved))
+
+    def begin_rerun(self, stretch: Stretch | None, later: Mapping[str, Any]) -> None:
+        """Loads the weights that a stretch of code has used, before it runs again. Call it on all ranks."""
+        self._before_load(later)
+        self.first_weights.put_back(stretch, later)
 
     def moment(self) -> dict[str, Any]:
         """Copies the small state that the code between two loops needs when it runs again after a fault."""

@@ -77,6 +77,10 @@ class UnchangedTensors:
         tensors, sketcher = self._tensors() if self._checksums else {}, Sketcher()
         self._sketches = {place: sketcher.sketch(local(tensors[place])) for place in self._checksums}
 
+    def has(self, entry: str, name: str) -> bool:
+        """Returns whether a tensor had its initial value at the latest snapshot."""
+        return (entry, name) in self._checksums
+
     def left_out_of(self, packed: PackedState) -> PackedState:
         """Replaces unchanged frozen tensors in ``packed`` with checksums. Once changed, a tensor is always saved."""
         unchanged: dict[str, dict[str, int]] = {}

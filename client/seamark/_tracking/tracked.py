@@ -32,6 +32,7 @@ from seamark._engine.duties import Unsavable
 from seamark._engine.lifecycle import Lifecycle, LoopRecord
 from seamark._engine.pending_state import PendingState
 from seamark._engine.training_run import TrainingRun, explained
+from seamark._state.first_weights import TOP
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loop_position import LoopPlace, LoopPosition
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -219,6 +220,7 @@ class Tracked:
             items = items_from(saved)
             self._load(site, has_counted=self._position.epoch is None or self._position.epoch.taken > 1)
             first = self.step
+            self._objects.first_weights.stop()
             for item in items:
                 lifecycle.step_begins()
                 yield item
@@ -235,7 +237,7 @@ class Tracked:
     def _begin_inner_loop(self, loader: object, saved: PendingState | None) -> None:
         """Saves or restores the state's small values at the start of an `epoch` loop.
 
-        The loader may depend on values that the epoch's code computed, and on resume that code ran with later weights.
+        The loader may depend on values that the epoch's code computed, such as an earlier loop that a resume skips.
         """
         assert self._objects.variables is not None
         with self._objects.variables.with_object("the loader", loader):
@@ -266,6 +268,7 @@ class Tracked:
                     _name_repeated_effects(site, has_counted=first > 0)
                     begin = pending.saved.get("begin_of_the_epoch")
                     pending.go_back_to(begin)
+                    pending.begin_rerun(TOP)
                 else:
                     self._load(site, has_counted=True)
                 if first >= count:
@@ -276,9 +279,12 @@ class Tracked:
             for epoch in range(first, count):
                 self._position.place = LoopPlace(self._position.place.outer, epoch)
                 self._position.epoch_begin, begin = begin or self._objects.moment(), None
+                if not self._lifecycle.pending:
+                    self._objects.first_weights.watch(TOP)
                 yield epoch
                 self._lifecycle.step_left()
                 self._load(site, has_counted=True)
+            self._objects.first_weights.forget()
             if first < count:
                 self._position.place, self._position.epoch_begin = LoopPlace(self._position.place.outer, count), None
                 self._end_loop(saves=True, is_outer=True)
@@ -327,6 +333,8 @@ class Tracked:
                 self._close_epoch()
                 if is_outer:
                     self._is_in_epochs, self._position.epoch_begin = False, None
+                    if not self._lifecycle.pending:
+                        self._objects.first_weights.forget()
                     self._lifecycle.loop_left()
 
     def _close_epoch(self) -> None:

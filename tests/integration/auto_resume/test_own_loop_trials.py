@@ -218,12 +218,6 @@ finish(model)
     assert (read(out, "result"), notes(out)) == (read(tmp_path / "plain", "result"), [])
 
 
-def test_a_stop_that_the_later_weights_decide_is_said(trial, tmp_path: Path, script: Path) -> None:
-    script.write_text(SCRIPT.replace("    for step", "    if model[1].num_batches_tracked > 4: break\n    for step"))
-    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (14, 0)] == [KILLED, ABORTED]
-    assert "it runs again with later weights" in read(tmp_path / "out")
-
-
 LOGS = {
     "opened again now and then": """\
 with open("log0", "w") as log:

@@ -8,7 +8,7 @@ series        the paths that steps create after the record is full
 write_log     tells the sender of the outputs what the job's processes write
 outputs       records this process's writes, and takes the files back to a snapshot
 hiding        the outputs that repeated code must not see
-rerun         names the files that code with later weights writes
+rerun         finds the files that the top of an epoch writes wrongly when it runs again
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 logs          truncates logs to the restored step
 logger_steps  counts the points of a logger that numbers them itself

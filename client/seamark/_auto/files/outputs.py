@@ -140,14 +140,14 @@ class Outputs:
             self.hidden.hide(self.journal.outputs(self.position.stage))
 
     def begin_rerun(self, snapshot_at: float) -> None:
-        """Prepares for code that runs again with later weights than it had the first time."""
+        """Prepares for code before the saved position that runs again, such as the top of an epoch."""
         if not self.script_resumes_itself:
             self.writers.streams.before_rerun(self.position.stage, snapshot_at)
         self.rerun = Rerun(snapshot_at)
 
     def end_rerun(self) -> None:
-        """Warns about the files written since `begin_rerun`."""
-        self.rerun.warn(self.journal, {os.getcwd(), *self.hidden.made_again})
+        """Reports the files that have got another content since `begin_rerun` than the first time."""
+        self.rerun.end(self.journal, {os.getcwd(), *self.hidden.made_again})
 
     def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""

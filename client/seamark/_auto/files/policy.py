@@ -152,8 +152,8 @@ ROWS = (
     PolicyRow(REPLAY, FileKind.LOG, (Operation.REOPEN,), Action.APPEND),
     PolicyRow(REPLAY, FileKind.CURVES, (Operation.LOG_POINT,), Action.SKIP),
     # The repeated steps may read these files, and must not get the content of a later epoch.
-    PolicyRow((RunPhase.LATER_WEIGHTS,), FileKind.EARLIER, (Operation.SAVE,), Action.DIVERT),
-    PolicyRow((RunPhase.LATER_WEIGHTS,), FileKind.BEFORE_SNAPSHOT, _OVERWRITE, Action.DIVERT),
+    PolicyRow((RunPhase.REPEATED_TOP,), FileKind.EARLIER, (Operation.SAVE,), Action.DIVERT),
+    PolicyRow((RunPhase.REPEATED_TOP,), FileKind.BEFORE_SNAPSHOT, _OVERWRITE, Action.DIVERT),
     # Outputs are not overwritten. The first setup may write its own files again, to pass on an address.
     PolicyRow(REPEATED_CODE, FileKind.ANY, (Operation.TRUNCATE,), Action.PASS),
     PolicyRow(_SAME_WEIGHTS, FileKind.SCRIPT_STATE, _OVERWRITE, Action.PASS),

@@ -1,4 +1,7 @@
-"""Names the files that code writes while it runs again with later weights than it had the first time."""
+"""Finds the files that code before the saved position writes wrongly when a resume runs it again.
+
+That code gets its first weights, unless they could not be kept. It never gets the first state of an optimizer.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,9 @@ import time
 from collections.abc import Iterable
 
 from seamark._auto.files.journal import OF_COMPILED_CODE, Journal
-from seamark._worker.connection.notices import some, tell_user
+from seamark._base.shown_paths import shown_path
+from seamark._state.known_losses import note_lost
+from seamark._worker.activity.steps import STEPS
 
 
 class Rerun:
@@ -22,15 +27,15 @@ class Rerun:
         self.snapshot_at = snapshot_at
         self.written: list[str] = []
         self._began_at = time.time()
+        STEPS.has_used_later_state = False
 
-    def warn(self, journal: Journal, directories: Iterable[str]) -> None:
-        """Warns about the written files, and about those that compiled code has written to ``directories``."""
+    def end(self, journal: Journal, directories: Iterable[str]) -> None:
+        """Counts the written files as lost if the code has used later state. Compiled code writes ``directories``."""
+        if not STEPS.has_used_later_state:
+            return
         for directory in directories:
             with contextlib.suppress(OSError), os.scandir(directory) as entries:
                 unseen = (e for e in entries if e.name.endswith(OF_COMPILED_CODE) and not journal.has(e.path))
                 self.written += [entry.path for entry in unseen if entry.stat().st_mtime > self._began_at]
-        paths = list(dict.fromkeys(filter(os.path.exists, self.written)))
-        if paths:
-            tell_user(
-                f"on resume, code ran again with later weights than the first time, and has written {some(paths, ', ')}"
-            )
+        for path in filter(os.path.exists, self.written):
+            note_lost(f"the first content of {shown_path(path)}")

@@ -2,9 +2,9 @@
 
 A snapshot can be taken at the start of the first iteration after ``optimizer.step()``, in whichever loop that is. A
 restarted process runs the script up to the outermost loop, skips the completed iterations, and restores the small
-values saved at the start of the interrupted iteration. The code up to the next inner loop then runs again and recreates
-the files, progress bars and loaders that snapshots do not contain. The full state is loaded at the innermost loop, so
-nothing is counted twice.
+values saved at the start of the interrupted iteration, and the weights if the following code has used them. The code up
+to the next inner loop then runs again and recreates the files, progress bars and loaders that snapshots do not contain.
+The full state is loaded at the innermost loop, so nothing is counted twice.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from seamark._auto.adapters.trainings import RecordedTraining, name_protected, p
 from seamark._auto.loops import time_stamps
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.loops.lent import started_generators_in
-from seamark._auto.loops.level import Level
+from seamark._auto.loops.level import Level, Saved
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.aborts import RunRefused
@@ -28,6 +28,7 @@ from seamark._base.shown_paths import shown_path
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.pacing import NEVER
 from seamark._state.encoding import from_bytes, to_bytes
+from seamark._state.first_weights import Stretch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
@@ -123,10 +124,27 @@ class Cursor:
         """Returns the state after the outermost loop. If that has used all its items, a longer loop can continue it."""
         if not self.outermost.is_exhausted:
             return self.state.packed() | (entries(recorded_loss=loss) if (loss := self.state.recorded_loss) else {})
+        self.state.first_weights.forget()
         self.state.before_snapshot()
         # An export needs the frozen weights too.
         self.state.unchanged = UnchangedTensors(self.state.state)
         return self.state.for_snapshot() | entries(levels=[self.outermost.packed() | {"ended": [], "is_over": True}])
+
+    def stretch_in(self, level: Level, ended: int = 0) -> Stretch:
+        """Identifies the code of a loop's iteration that follows ``ended`` of its inner training loops."""
+        return self._levels.index(level) - self._levels.index(self.outermost), ended
+
+    def watch_weights(self, level: Level) -> None:
+        """Keeps the weights that the following code of a loop's iteration uses, until its next inner loop."""
+        stretch = self.stretch_in(level, len(level.ended))
+        with contained():
+            # No later epoch would take the snapshots that this one puts off.
+            self.state.first_weights.watch(stretch, may_skip=not self.state.is_in_last_epoch)
+
+    def forget_weights(self, level: Level, *, only_inner: bool = False) -> None:
+        """Frees the weights that were kept for a loop's iteration, or only for the loops inside of it."""
+        depth, _ = self.stretch_in(level)
+        self.state.first_weights.forget((depth + only_inner, 0))
 
     @timed
     def moment(self) -> bytes | None:
@@ -163,6 +181,8 @@ class Cursor:
             to_top = functools.partial(self.rewind, saved["top"], saved.get("variables"))
             item = level.go_to(saved, to_top)
             to_top()
+            if saved["top"] or saved.get("has_ended"):
+                pending.begin_rerun(None if saved.get("has_ended") else self.stretch_in(level))
             return item
         item = level.go_to(saved, pending.preview_variables)
         for passed in self._levels:
@@ -171,7 +191,17 @@ class Cursor:
         if self._is_of_earlier_run:
             self.name()
         self._lifecycle.step_begins()
+        if level.has_inner and self._lifecycle.is_stepping:
+            self.watch_weights(level)
         return [] if saved.get("is_over") else item
+
+    def pass_ended_loop(self, saved: Saved) -> None:
+        """Prepares for the code after an inner loop whose last iteration has run again."""
+        self.rewind(None, saved.get("final variables"))
+        parent, pending = self._levels[-1], self._lifecycle.pending
+        assert pending is not None
+        if "ended as" in saved and parent.saved and not parent.saved.get("has_ended"):
+            pending.begin_rerun(self.stretch_in(parent, saved["ended as"]))
 
     def rewind(self, moment: bytes | None, variables: Any = None) -> None:
         """Restores the saved ``moment`` or ``variables`` for the code that runs again before the next inner loop."""

@@ -25,6 +25,7 @@ class Discovery:
         self.cold, self._sites = cold, sites
         self._training: set[str] = set()
         self._parts_of_steps: set[str] = set()
+        self._most_ended = Counter[str]()
         self._without_update, self._single_iterations = Counter[str](), Counter[str]()
 
     def may_train(self, name: str) -> bool:
@@ -35,6 +36,14 @@ class Discovery:
         """Records that these loops train, so that they are tracked from now on."""
         self._training.update(names := set(names))
         self.cold -= names
+
+    def note_inner_loop(self, name: str, ended: int) -> None:
+        """Records that an iteration of the loop ``name`` has trained in an inner loop after ``ended`` others."""
+        self._most_ended[name] = max(self._most_ended[name], ended)
+
+    def expects_inner_loop(self, name: str, ended: int) -> bool:
+        """Returns whether an iteration of the loop ``name`` has ever gone on training after ``ended`` inner loops."""
+        return ended <= self._most_ended[name]
 
     def note_no_update(self, name: str) -> None:
         """Records an execution in which no optimizer has stepped."""

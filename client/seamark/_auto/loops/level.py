@@ -207,7 +207,8 @@ class Level:
         """Prepares to resume from ``plan[0]``. The remaining entries are the loops nested inside this one."""
         self.saved = saved = plan[0]
         self.entry, self.top, self.ended, self.trains = saved["entry"], saved["top"], list(saved["ended"]), True
-        inner = [[from_bytes(ended) | {"has_ended": True}] for ended in saved["ended"]]
+        numbered = enumerate(saved["ended"], 1)
+        inner = [[from_bytes(ended) | {"has_ended": True, "ended as": count}] for count, ended in numbered]
         if plan[1:]:
             inner.append(plan[1:])
         self.planned = {(found[0]["site"], found[0]["number"]): found for found in inner}

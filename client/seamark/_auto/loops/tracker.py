@@ -237,6 +237,8 @@ class Tracker:
 
     def _note_plan(self, level: Level) -> None:
         self._discovery.note_training([level.site.name, *(name for name, _ in level.planned)])
+        if level.saved and not level.saved.get("has_ended"):
+            self._discovery.note_inner_loop(level.site.name, len(level.planned) - 1)
         self._count_packages(level)
 
     def _count_packages(self, *new: Level) -> None:
@@ -275,7 +277,7 @@ class Tracker:
             while item:
                 yield item.pop()
             if has_ended:
-                # With the later weights, the script may not leave the loop where it did the first time.
+                # With other weights, the script may not leave the loop where it did the first time.
                 next(level.items, None)
                 return
             items = level.items
@@ -338,13 +340,18 @@ class Tracker:
         level.executions.clear()
         level.ended, level.top = [], None
         self._discovery.cold -= level.to_warm
-        if not (cursor := self._cursor) or not level.trains:
+        if not (cursor := self._cursor):
+            return
+        if not level.trains:
+            if level.entry and level.items.taken == 1:
+                cursor.state.first_weights.loop_begins()
             return
         if not (lifecycle := self._lifecycle or self._open_after_first_step(cursor)) or lifecycle.pending:
             return
         if cursor.state.is_cut_short:
             cursor.state.is_cut_short = script_handlers.stop_request() > 0
         if level.has_inner:
+            cursor.forget_weights(level)
             level.top = cursor.moment()
             cursor.state.is_in_last_epoch = level.items.taken == level.items.length
         if self._has_updated:
@@ -355,6 +362,8 @@ class Tracker:
             lifecycle.step_begins()
         elif level.items.taken > 1 and not level.has_inner:
             cursor.state.gradients.keep_all()
+        if level.has_inner and self._cursor:
+            cursor.watch_weights(level)
         self._keep_variables(level, lifecycle)
 
     def _keep_variables(self, level: Level, lifecycle: Lifecycle) -> None:
@@ -413,17 +422,24 @@ class Tracker:
         elif cursor and not is_seeking and self.levels:
             has_break = not level.is_exhausted and ": while" not in name
             cursor.state.is_cut_short |= has_break and script_handlers.stop_request() > 0
-            with contained():
-                final = cursor.small_variables() if level.has_older_variables else None
-                self.levels[-1].ended.append(level.packed_at_end(final))
-            if not level.has_inner and self._discovery.note_length(name, level.items.length):
-                self.levels[-1].has_inner = len(self.levels[-1].ended) > 1
+            self._after_inner_loop(cursor, level, self.levels[-1])
         elif cursor and is_seeking and level.saved:
             with contained():
-                cursor.rewind(None, level.saved.get("final variables"))
+                cursor.pass_ended_loop(level.saved)
         if self._cursor is None:
             self._count_packages()
         level.close()
+
+    def _after_inner_loop(self, cursor: Cursor, level: Level, parent: Level) -> None:
+        """Keeps what a resume in a later inner loop of ``parent`` needs to pass the training loop ``level``."""
+        with contained():
+            final = cursor.small_variables() if level.has_older_variables else None
+            parent.ended.append(level.packed_at_end(final))
+        if not level.has_inner and self._discovery.note_length(level.site.name, level.items.length):
+            parent.has_inner = len(parent.ended) > 1
+        cursor.forget_weights(parent, only_inner=parent.has_inner)
+        if parent.ended and self._discovery.expects_inner_loop(parent.site.name, len(parent.ended)):
+            cursor.watch_weights(parent)
 
     # --- the training --------------------------------------------------------------------------------------
 
@@ -511,7 +527,9 @@ class Tracker:
             return
         own = levels[levels.index(cursor.outermost) :]
         if not own[-1].trains:
+            cursor.state.first_weights.stop()
             for level, inner in itertools.zip_longest(own, own[1:]):
+                self._discovery.note_inner_loop(level.site.name, len(level.ended))
                 if level is not cursor.outermost and not level.trains:
                     level.number, level.start = level.number_in_parent, None
                 level.items.count(max(level.counted, level.items.taken))

@@ -67,6 +67,7 @@ from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._protocol.messages.advice import FOR_NEXT_JOB
 from seamark._state.changes import Setup
+from seamark._state.first_weights import Stretch
 from seamark._state.loaders import resting
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.process_loaders import watch_loaders
@@ -311,6 +312,23 @@ class TrainerAdapter:
                 self.lifecycle.pending.load()
             self.lifecycle.code_reruns()
 
+    def begin_rerun(self, stretch: Stretch) -> None:
+        """Loads the weights that the hooks in `watching_weights` have used, which run again. Call it after `load`."""
+        if self.lifecycle.pending:
+            self.lifecycle.pending.begin_rerun(stretch)
+
+    @contextlib.contextmanager
+    def watching_weights(self, stretch: Stretch) -> Iterator[None]:
+        """Keeps the weights that hooks use in the block, until this stretch or an earlier one comes again."""
+        first_weights = self._state.first_weights if self._state and self.lifecycle.is_stepping else None
+        if first_weights:
+            first_weights.watch(stretch)
+        try:
+            yield
+        finally:
+            if first_weights:
+                first_weights.stop()
+
     # --- the loop ------------------------------------------------------------------------------------------
 
     def epoch[Batch](self, loader: Iterable[Batch], number: int) -> Iterator[Batch]:
@@ -351,6 +369,7 @@ class TrainerAdapter:
             # A restart after the last step has the final state only in memory.
             is_unsaved = script and script.ending.is_kept and self.run.call.state_source != "disk"
             if (not self.has_ended or is_unsaved) and lifecycle.is_stepping:
+                state.first_weights.forget()
                 is_first_end, self.has_ended, self._position.epoch = not self.has_ended, True, None
                 self._at_end = {
                     BETWEEN_EPOCHS: is_between_epochs if is_first_end else (self.saved or {}).get(BETWEEN_EPOCHS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import secrets
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -18,7 +19,7 @@ from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.host_plan import FULL, Room
 from seamark._storage.interface import Found, Storage, Template
-from seamark._storage.memory.budget import NO_MEMORY, MemoryBudget
+from seamark._storage.memory.budget import NEGLIGIBLE, NO_MEMORY, MemoryBudget
 from seamark._storage.memory.copying import Copy, CopyResult
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
@@ -101,6 +102,8 @@ class MemoryStorage(Storage):
         """The entries that were taken for stable, and have changed during a copy."""
         self._known_changing = self._changing
         self.wants_checkpoint = False
+        self._granted = 0
+        """The most bytes for which `has_room_for` has found room."""
         self.copy: Copy | None = None
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
@@ -206,6 +209,21 @@ class MemoryStorage(Storage):
     def has_room(self) -> bool:
         """False if the hosts have too little memory for snapshots."""
         return self._room is None or self._room.slots > 0
+
+    def has_room_for(self, size: int) -> bool:
+        """Returns whether the budget has ``size`` bytes for each of the host's ranks, and for each snapshot again."""
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        if size * ranks < NEGLIGIBLE:
+            return True
+        taken = max(self._room.taken.values(), default=0) if self._room else 0
+        # Buffers that have grown for an earlier copy don't shrink.
+        growth = taken * max(0, size - self._granted) / max(self.state_bytes, size)
+        most = self.budget.concession.most
+        allowed = self.budget.available() if most is None else min(most, self.budget.available())
+        if taken + growth + size * ranks > allowed:
+            return False
+        self._granted = max(self._granted, size)
+        return True
 
     @property
     def is_full(self) -> bool:

@@ -25,6 +25,8 @@ class Steps:
         is_observed: whether a snapshot may come so soon that it needs the digests of this step's batches.
         is_traced: whether this step or the next may be recorded in the trace, with a digest of its batch.
         has_saved: whether the script has saved a checkpoint of its own in this step.
+        has_used_later_state: whether code that a resume runs again has used weights or an optimizer's state other than
+            those of the first time.
         hook_seconds: the time spent in Seamark's hooks so far.
     """
 
@@ -32,6 +34,7 @@ class Steps:
     is_observed: bool = True
     is_traced: bool = True
     has_saved: bool = False
+    has_used_later_state: bool = False
     hook_seconds: float = 0.0
     sleepers: weakref.WeakSet[Sleeper] = field(default_factory=weakref.WeakSet)
 

@@ -48,6 +48,7 @@ NEEDED = (
     *(f"fit_loop.{name}" for name in ("setup_data", "on_run_start", "on_advance_start", "on_run_end")),
     *(f"fit_loop.epoch_loop.{name}" for name in ("advance", "batch_progress", "_results", "val_loop._combined_loader")),
     "fit_loop._combined_loader",
+    "fit_loop._should_reload_train_dl",
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop.val_loop._seen_batches_per_dataloader",
     "_checkpoint_connector._restore_modules_and_callbacks",
@@ -317,6 +318,11 @@ def iterator_inside(fetcher: Any) -> object | None:
 def combined_loader_of(loop: Any) -> Any:
     """Returns the ``CombinedLoader`` of a training or validation loop, or None before its data is set up."""
     return loop._combined_loader
+
+
+def reloads_loaders(trainer: Any) -> bool:
+    """Whether the epoch that is about to start gets new training loaders."""
+    return trainer.fit_loop._combined_loader is None or bool(trainer.fit_loop._should_reload_train_dl)
 
 
 def make_loaders(trainer: Any, loop: Any, epoch: int) -> None:

@@ -54,6 +54,9 @@ REFUSED = {
 }
 ONLY_SHOW = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor")
 """Callbacks that only display or monitor. Their state is process-local and is not saved."""
+RELOAD, EPOCH_HOOKS = (0, 0), (1, 0)
+"""The stretches of code that a resume runs again: the making of loaders, which may serve several epochs, and the hooks
+at the start of an epoch."""
 _SCHEDULER = operator.attrgetter("scheduler")
 
 _fitting: list[Any] = []
@@ -291,16 +294,23 @@ class FitLoop:
         if self._adapter.has_ended:
             raise StopIteration
         if saved is None:
-            trainer.fit_loop.setup_data()
+            if inside.reloads_loaders(trainer):
+                with self._adapter.watching_weights(RELOAD):
+                    trainer.fit_loop.setup_data()
             self._epoch_begin = get_random_numbers()
-            start()
+            with self._adapter.watching_weights(EPOCH_HOOKS):
+                start()
             return
         # The hooks run again, because they may change what no snapshot has, such as the data. The rest is undone.
         things = (trainer.lightning_module, *(c for c in trainer.callbacks if not _is_a(c, *ONLY_SHOW)))
-        if trainer.reload_dataloaders_every_n_epochs or any(_has_hook(t, "on_train_epoch_start") for t in things):
+        has_hooks = any(_has_hook(thing, "on_train_epoch_start") for thing in things)
+        if trainer.reload_dataloaders_every_n_epochs or has_hooks:
             self._load(is_last=False)
+            self._adapter.begin_rerun(RELOAD)
         self._progress.load(saved["progress"])
         self._loaders.make_again(saved["loaders"])
+        if has_hooks:
+            self._adapter.begin_rerun(EPOCH_HOOKS)
         self._progress.load(saved["progress"])
         self._epoch_begin = saved["epoch_begin"]
         put_back_random_numbers(self._epoch_begin)

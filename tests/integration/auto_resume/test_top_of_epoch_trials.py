@@ -1,0 +1,171 @@
+"""The code that a resume runs again before an inner loop sees the weights that it saw the first time. One rank."""
+
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from support.trials import KILLED, notes, read
+
+SETUP = """\
+import copy, os, signal, sys, torch
+from parts import build, finish, update
+
+model, optimizer = build()
+rows = torch.randn(8, 4)
+
+
+def show(value):
+    # No resume cuts this record, so it has a value twice only if the code has seen it twice.
+    print("  saw", float(value.sum()), file=sys.stderr, flush=True)
+
+
+def train(steps=4):
+    for step in range(steps):
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+
+
+"""
+TOPS = {
+    "forward pass": "show(model(rows).detach())",
+    "evaluation loop": "total = 0\nfor row in rows.split(4):\n    total += model(row).detach()\nshow(total)",
+    "attribute": "show(model[3].weight.detach())",
+    "buffer": "show(model[1].running_mean)",
+    "parameters": "show(sum(each.detach().sum() for each in model.parameters()))",
+    "state_dict": "show(model.state_dict()['0.bias'])",
+    "copy": "show(copy.deepcopy(model)[0].bias.detach())",
+    "inference mode": "with torch.inference_mode():\n    show(model[0](rows))",
+    "in one epoch only": "if epoch == 2:\n    show(model[0](rows).detach())",
+    "pruning": "show(model[0].weight.detach())\nmodel[0].weight.data[epoch] = 0",
+    "update": "show(model[0].bias.detach())\nupdate(optimizer, model(rows).square().mean())",
+}
+
+
+def in_epochs(top: str, epochs: int = 4) -> str:
+    return f"for epoch in range({epochs}):\n{textwrap.indent(top, '    ')}\n    train()\n"
+
+
+def seen(out: Path) -> list[str]:
+    return [line for line in read(out).splitlines() if line.startswith("  saw")]
+
+
+def check_resumes(trial, home: Path, script: Path, loops: str, *, step: int, ends_job: bool = False) -> Path:
+    """Kills the script before the update of ``step``, and compares the resumed run with a plain one."""
+    script.write_text(f"{SETUP}{loops}finish(model)\n")
+    plain, out = home / "plain", home / "out"
+    assert trial(plain, script, resumes=False) == 0, read(plain)
+    backward_passes = [number for number, kind in enumerate(read(plain, "moments"), 1) if kind == "b"]
+    assert trial(out, script, kill_at=backward_passes[step]) == KILLED, read(out)
+    before = len(seen(out))
+    if ends_job:
+        assert trial(out, script, ends_job=True) == 0
+    assert trial(out, script) == 0, read(out)
+    assert read(out, "result") == read(plain, "result")
+    assert set(seen(out)) == set(seen(plain))
+    assert seen(out)[before] in seen(out)[:before], "the resume has not run the code again"
+    return out
+
+
+@pytest.mark.parametrize("top", TOPS)
+def test_the_top_of_an_epoch_sees_its_first_weights(trial, tmp_path, script, top):
+    out = check_resumes(trial, tmp_path, script, in_epochs(TOPS[top]), step=13 if top == "update" else 11)
+    assert notes(out) == []
+
+
+def test_a_new_job_has_the_first_weights_too(trial, tmp_path, script):
+    check_resumes(trial, tmp_path, script, in_epochs(TOPS["forward pass"]), step=11, ends_job=True)
+
+
+def test_the_first_weights_decide_whether_to_stop(trial, tmp_path, script):
+    top = "show(model[1].num_batches_tracked)\nif model[1].num_batches_tracked > 4:\n    break"
+    check_resumes(trial, tmp_path, script, in_epochs(top), step=7)
+
+
+def test_each_of_two_nested_tops_has_its_own_weights(trial, tmp_path, script):
+    inner = textwrap.indent(in_epochs(TOPS["attribute"], 3), "    ")
+    check_resumes(trial, tmp_path, script, f"for turn in range(3):\n    {TOPS['forward pass']}\n{inner}", step=19)
+
+
+def test_the_code_between_two_inner_loops_sees_its_first_weights(trial, tmp_path, script):
+    loops = in_epochs(f"{TOPS['buffer']}\ntrain()\n{TOPS['attribute']}", 3)
+    check_resumes(trial, tmp_path, script, loops, step=15)
+
+
+def test_a_parameter_outside_of_any_model_has_its_first_value(trial, tmp_path, script):
+    setup = "scale = torch.nn.Parameter(torch.ones(1))\noptimizer.add_param_group({'params': [scale]})\n"
+    setup += "model.register_forward_hook(lambda layer, inputs, output: scale * output)\n"
+    check_resumes(trial, tmp_path, script, setup + in_epochs("show(scale.detach())"), step=11)
+
+
+def test_a_layer_that_the_epoch_has_unfrozen_has_its_first_weights(trial, tmp_path, script):
+    setup = "model.register_buffer('base', torch.zeros(17 << 20, dtype=torch.uint8))\nmodel[0].requires_grad_(False)\n"
+    top = "show(model[0].weight.detach())\nmodel[0].requires_grad_(epoch >= 2)"
+    check_resumes(trial, tmp_path, script, setup + in_epochs(top), step=11)
+
+
+def test_a_compiled_function_sees_its_first_weights(trial, tmp_path, script):
+    setup = "score = torch.compile(lambda: model[0].weight.detach().sum(), backend='eager')\n"
+    check_resumes(trial, tmp_path, script, setup + in_epochs("show(score())"), step=11)
+
+
+KEPT = """\
+from seamark._state.first_weights import FirstWeights
+
+keep = FirstWeights._keep
+FirstWeights._keep = lambda *arguments: print("  copy", file=sys.stderr) or keep(*arguments)
+"""
+
+
+@pytest.mark.parametrize(
+    "loops",
+    [
+        pytest.param(in_epochs("model.train()\nmodel[1].eval()\noptimizer.zero_grad()"), id="flags"),
+        pytest.param(in_epochs("pass") + "    for row in rows.split(4):\n        model(row)\n", id="evaluation last"),
+        pytest.param(in_epochs("model(rows)", epochs=1), id="one epoch"),
+        pytest.param(
+            "for epoch in range(3):\n"
+            "    for index, batch in enumerate(torch.utils.data.DataLoader(rows, 2)):\n"
+            "        model(batch).sum().backward()\n"
+            "        if index % 2:\n"
+            "            optimizer.step()\n",
+            id="accumulation",
+        ),
+    ],
+)
+def test_no_weights_are_copied_for_code_that_needs_none(trial, tmp_path, script, loops):
+    script.write_text(SETUP + KEPT + loops)
+    assert trial(tmp_path, script) == 0, read(tmp_path)
+    assert "  copy" not in read(tmp_path)
+
+
+def test_sigterm_waits_for_the_end_of_a_short_epoch_that_was_not_worth_a_copy(trial, tmp_path, script):
+    setup = """\
+from seamark._state import first_weights
+
+first_weights.SHARE, first_weights.MOST_AT_ONCE = 0.0, 0.0
+"""
+    loops = """\
+for epoch in range(60):
+    show(model[0].weight.detach())
+    for step in range(7):
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+        if (epoch, step) == (50, 1) and "STOPS" in os.environ:
+            os.kill(os.getpid(), signal.SIGTERM)
+finish(model)
+"""
+    script.write_text(SETUP + setup + loops)
+    plain, out = tmp_path / "plain", tmp_path / "out"
+    assert trial(plain, script, resumes=False) == 0
+    assert trial(out, script, rare=True, variables={"STOPS": "1"}) == 128 + 15, read(out)
+    assert trial(out, script, rare=True) == 0, read(out)
+    assert read(out, "result") == read(plain, "result")
+    assert set(seen(out)) == set(seen(plain))
+    assert read(out, "moments").count("u") <= 60 * 7 + 1
+
+
+def test_a_host_without_memory_for_the_weights_notes_an_obstacle(trial, tmp_path, script):
+    setup = "model.register_parameter('large', torch.nn.Parameter(torch.zeros(5 << 20)))\n"
+    end = "from seamark._state.known_losses import known_obstacles\nprint(known_obstacles())\n"
+    script.write_text(SETUP + setup + in_epochs(f"{TOPS['attribute']}\n{end}", 2))
+    assert trial(tmp_path, script, variables={"SEAMARK_SNAPSHOT_MEGABYTES": "50"}) == 0, read(tmp_path)
+    assert "uses weights that the host has no memory to keep', rung=<Rung.ANCHOR" in read(tmp_path)
