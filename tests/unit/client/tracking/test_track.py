@@ -215,6 +215,14 @@ def with_a_curriculum(state, made, fault):
             backward(made, inputs), fault(), update(made)
 
 
+def stopping_at_the_top(state, made, fault):
+    for _ in state.epochs(4):
+        if made["model"][1].num_batches_tracked > 4:
+            break
+        for inputs in state.epoch(torch.arange(36.0).view(3, 4, 3)):
+            backward(made, inputs), fault(), update(made)
+
+
 def growing(state, made, fault):
     for step in state.steps(8):
         if step in (2, 5):
@@ -256,6 +264,7 @@ def result(script, track, fault_at=-1, directory=None, **options):
         with_plain_variables,
         with_untracked_objects,
         with_a_curriculum,
+        stopping_at_the_top,
         growing,
     ],
 )

@@ -462,6 +462,27 @@ def test_loaders_that_are_made_again_are_those_of_their_epoch(every, caplog):
     assert not notes(caplog)
 
 
+@pytest.mark.parametrize("every", size([2], [1, 2]))
+def test_loaders_and_epoch_hooks_see_the_weights_of_the_first_time(every, caplog):
+    class Choosing(Model):
+        def train_dataloader(self):
+            self.samples = Noisy(shift=self.layers[0].weight.sum().item())
+            return DataLoader(self.samples, 2, shuffle=True)
+
+        def val_dataloader(self):
+            return DataLoader(Noisy(4), 2)
+
+        def on_train_epoch_start(self):
+            self.samples.offset = self.layers[1].running_mean.sum().item()
+            seen.append((self.current_epoch, self.samples.shift, self.samples.offset))
+
+    seen = []
+    script = script_with(model=Choosing, data=tuple, reload_dataloaders_every_n_epochs=every, max_epochs=4)
+    compare(script, ("on_train_batch_end", 3), ("on_train_batch_end", 11), ("on_train_batch_end", 15))
+    assert len(set(seen)) == 4 < len(seen)
+    assert not notes(caplog)
+
+
 def test_several_fits_are_kept_apart():
     def script(*callbacks):
         lightning.seed_everything(0, verbose=False)
