@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from seamark._state.encoding import pack, unpack
+from seamark._state.known_losses import forget_losses, forget_obstacles
 from seamark._state.variables import leave_out
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
@@ -20,6 +21,8 @@ from seamark._worker.errors.suspects import SUSPECTS
 def fresh_process(monkeypatch) -> None:
     """Forgets what earlier tests have told the user, lost or left out."""
     tell_user.cache_clear()
+    forget_losses()
+    forget_obstacles()
     leave_out._parsed.cache_clear()
     monkeypatch.setattr(SUSPECTS, "lost", ())
     monkeypatch.setattr(SUSPECTS, "possible", ())
@@ -40,3 +43,12 @@ def load(root: object, state: dict) -> Variables:
     loading = variables_of(root)
     loading.load(state, lambda: None, is_other_rank=False)
     return loading
+
+
+def through_a_fault(make, change):
+    """The object of a new process, which has got the changes of the first one."""
+    first, second = make(), make()
+    saving, loading = variables_of(first), variables_of(second)
+    change(first)
+    loading.load(stored(saving.packed(tuple)), lambda: None, is_other_rank=False)
+    return second

@@ -281,13 +281,23 @@ class _Offer:
         try:
             if self._packed is None:
                 try:
-                    self._packed = pack(self._state())
+                    self._packed = _packed_to_send(self._state())
                 except Exception as error:  # the user's `state_dict` may raise anything
                     _log.exception("The state of %s cannot be sent.", _name_of(self.key))
                     self._packed = f"its state cannot be sent: {type(error).__name__}: {error}"
             return self._packed
         finally:
             self._lock.release()
+
+
+def _packed_to_send(state: object) -> tuple[bytes, list[torch.Tensor]]:
+    skeleton, tensors = pack(state)
+    if len(skeleton) > HEADER_LIMIT:
+        raise ValueError(
+            f"the plain data of the state takes {len(skeleton)} bytes, {HEADER_LIMIT} are allowed: put what is large "
+            "into tensors"
+        )
+    return skeleton, tensors
 
 
 class _Stream:

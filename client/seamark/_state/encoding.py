@@ -30,7 +30,7 @@ from seamark._torch.modules import STATE_METADATA
 from seamark._torch.tensors import is_sharded
 
 HEADER_LIMIT = 32 << 20
-"""The maximum size of a skeleton, in bytes."""
+"""The maximum size in bytes of a skeleton that one replica group sends to another."""
 DEPTH_LIMIT = 100
 DIMENSIONS_LIMIT = 64
 
@@ -65,7 +65,6 @@ def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
     Raises:
         TypeError: the state has something other than tensors and builtins, or is nested too deeply. The message gives
             the path of the value.
-        ValueError: the skeleton takes more than `HEADER_LIMIT` bytes.
     """
     packer = _Packer()
     converted = packer.convert(state)
@@ -74,11 +73,6 @@ def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
         skeleton = msgspec.msgpack.encode(converted)
     except UnicodeEncodeError:
         skeleton = msgpack.packb(converted, unicode_errors="surrogatepass")
-    if len(skeleton) > HEADER_LIMIT:
-        raise ValueError(
-            f"the plain data of the state takes {len(skeleton)} bytes, {HEADER_LIMIT} are allowed: put what is large "
-            "into tensors"
-        )
     return skeleton, packer.tensors
 
 

@@ -14,6 +14,7 @@ import torch
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.variables.baseline import MISSING, Path
 from seamark._state.variables.kinds import ATTRIBUTES, SCALARS, SLOTS
+from seamark._state.variables.nodes import column_in
 
 
 def is_restored(saved: Any, now: Any) -> bool:
@@ -50,6 +51,9 @@ class VariableComparison:
     def _same_values(self, saved: list[Any], now: list[Any]) -> bool:
         if saved and all(value == ("left", None) for value in saved):
             return True
+        # The packs of a column depend on the order in which the writer has met the objects.
+        if column_in(self._saved["nodes"], saved) or column_in(self._now["nodes"], now):
+            return _length(saved, self._saved) == _length(now, self._now)
         return len(saved) == len(now) and all(map(self._same_value, saved, now))
 
     def _same_value(self, saved: Any, now: Any) -> bool:
@@ -63,7 +67,7 @@ class VariableComparison:
     def _same_node(self, saved: Any, now: Any) -> bool:
         words = {node[0] if type(node) is tuple else None for node in (saved, now)}
         # What a snapshot leaves out is named elsewhere, and an iterator compares its batches.
-        if words & {"left", "iterator"} or words in ({"old"}, {"alias"}):
+        if words & {"left", "iterator", "member"} or words in ({"old"}, {"alias"}):
             return True
         # A function is restored as the very object that its module has, which an earlier loop may have defined.
         if words == {"object", "old"} and saved[0] == "object" and "__closure__" in saved[2].get(SLOTS, [()])[0]:
@@ -72,6 +76,10 @@ class VariableComparison:
             return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
         if words in ({"no_grad"}, {"subclass"}, {"table"}):
             return self._same_value(saved[1], now[1])
+        if words == {"objects"}:
+            return self._same_values([saved[2]], [now[2]])
+        if words == {"members"}:
+            return self._same_values(saved[2], now[2])
         if words != {"object"}:
             return is_restored(saved, now)
         if saved[1] != now[1] or saved[1][1] in ("set", "frozenset"):
@@ -87,6 +95,11 @@ class VariableComparison:
 
 def _node(value: Any, written: Mapping[str, Any]) -> Any:
     return written["nodes"][value[1]] if type(value) is tuple and value[0] == "new" else value
+
+
+def _length(values: list[Any], written: Mapping[str, Any]) -> int:
+    column = column_in(written["nodes"], values)
+    return int(written["nodes"][column[1]][1]) if column else len(values)
 
 
 def _changes(written: Mapping[str, Any]) -> Iterator[tuple[Path, bool, list[Any]]]:

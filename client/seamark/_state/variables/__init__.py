@@ -5,12 +5,15 @@ reachable from the variables when the loop starts, and a snapshot stores only th
 dataset therefore costs nothing, and a new process keeps its own files, devices and arguments.
 
 ``scopes`` reads and sets variables, and ``liveness`` excludes variables that are never read again. ``kinds`` classifies
-objects, and ``watches`` detects changes in large objects. ``writer`` serializes the changes and documents their format.
-``model_search`` finds the models that lie beyond the limits of the baseline's walk.
-``reader`` applies them, using ``functions`` for closures, ``nodes`` for references, and ``first_use`` for objects that
-can't be restored whole. ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes,
-``constants`` finds those that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds
-functions that the loop has only set again, ``input_files`` saves the positions in files and memmaps, ``too_large``
-remembers values that exceed their budget, ``tables`` converts DataFrames, and ``variables`` combines these
-modules.
+objects. ``watches`` detects changes in large objects, with ``digests``. ``model_search`` finds the models that lie
+beyond the limits of the baseline's walk.
+
+``writer`` serializes the changes and documents their format, and ``packing`` puts long containers into arrays.
+``reader`` applies them, using ``unpacking``, ``functions`` for closures, ``nodes`` for references, and ``first_use``
+for objects that can't be restored whole. ``losses`` judges what it could not restore.
+
+``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes, ``constants`` finds those
+that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds functions that the loop has only
+set again, ``input_files`` saves the positions in files and memmaps, ``tables`` converts DataFrames, and ``variables``
+combines these modules.
 """

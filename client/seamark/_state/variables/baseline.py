@@ -3,7 +3,8 @@
 Each object has a *path*: a scope name, followed by the part and key of each reference. The same path identifies the
 corresponding object in another process's baseline.
 
-The limits of the walk apply neither to models and optimizers, nor to the objects that lead to them.
+The limits of the walk apply neither to models and optimizers, nor to the objects that lead to them. What lies beyond
+them has no path. It is watched by its digest, and saved whole once it has changed.
 """
 
 from __future__ import annotations
@@ -23,11 +24,19 @@ from torch.utils.data import DataLoader, Dataset
 
 from seamark._base.user_code import is_users_class, is_users_function, is_users_module
 from seamark._state.megatron import DATA_PARALLEL, is_from
-from seamark._state.variables import kinds
-from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables import input_files, kinds
+from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, SLOTS, Kind
 from seamark._state.variables.model_search import MOST_FIELDS, ModelSearch, is_model_part
 from seamark._state.variables.scopes import Scopes, Variables
-from seamark._state.variables.watches import MOST_SMALL, DataWatch, LongWatch, Watches, is_small
+from seamark._state.variables.watches import (
+    MOST_SMALL,
+    DataWatch,
+    DistantWatch,
+    LongWatch,
+    OpaqueWatch,
+    Watches,
+    is_small,
+)
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.fsdp1 import internals_of
 from seamark._torch.hooks import never_compiled
@@ -35,12 +44,12 @@ from seamark._torch.modules import STRUCTURE, SUBMODULES, has_reducer
 from seamark._torch.tensors import is_sharded
 
 LONG = 256
-"""The items of a longer container are not followed, unless they are parts of models or up to `MOST_TENSORS` tensors."""
+"""The items of a longer container are not followed, except for parts of models, input files, and `MOST_TENSORS`."""
 MOST_TENSORS = 4_000
 MOST_OBJECTS = 50_000
 """The maximum number of objects that the walk records outside of models and optimizers."""
 MOST_IN_LIBRARY = 500
-"""The maximum number of objects inspected below a library object. Anything beyond is treated as library internals."""
+"""The maximum number of objects that the walk records below a library's object."""
 DEEPEST = 20
 """The maximum number of references followed from a variable, not counting references to submodules."""
 CACHES_OF_CLASSES = frozenset({"__slotnames__", "__annotations__"})
@@ -155,7 +164,6 @@ class Baseline:
 
     Attributes:
         nodes: by the ids of the objects.
-        left_out: the paths of objects that were too many or too deep to be followed.
     """
 
     def __init__(
@@ -167,13 +175,16 @@ class Baseline:
     ) -> None:
         self.scopes, self.objects, self.is_closed, self._wrappers = scopes, dict(objects), is_closed, wrappers
         self.nodes: dict[int, Node] = {}
+        # A method of this object would put it into a cycle of references with its watches.
+        self._is_elsewhere = functools.partial(_is_elsewhere, self.nodes, is_closed)
         self.roots: dict[str, Contents] = {}
         self.watches = Watches()
         self._by_attributes: dict[int, Node] = {}
-        self.left_out: dict[Path, None] = {}
         self._waiting: deque[Node] = deque()
         self._unread: list[Node] = []
         """The objects at which the walk has stopped, and which the search for models has not visited yet."""
+        self._distant: list[Node] = []
+        """Those of them that are no long containers."""
         self._ways: Collection[int] = ()
         """As ``ModelSearch.ways``, during the walk."""
         self._counted = 0
@@ -191,6 +202,7 @@ class Baseline:
         """Breaks the nodes' reference cycles, which would keep the models alive until the next garbage collection."""
         for node in (*self.nodes.values(), *(root.node for root in self.roots.values())):
             node.holders.clear()
+        self.nodes.clear()
 
     def variables(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """Returns the current variables and extra root objects, keyed by scope."""
@@ -231,6 +243,21 @@ class Baseline:
         self._follow_variables()
         # This comes last, so that it changes no path. Stored states have these as the names of models.
         self._find_further_models()
+        self._watch_distant_objects()
+
+    def _watch_distant_objects(self) -> None:
+        own: dict[int, Any] = {}
+        of_libraries: dict[int, Any] = {}
+        for node in self._distant:
+            if id(node.get()) not in self.watches.all and not node.holders:
+                (own if node.room is None else of_libraries)[id(node.get())] = node.get()
+        if own:
+            self.watches.distant.append(DistantWatch(own, self._is_elsewhere))
+        if of_libraries:
+            # A library's internal tensors are often views of the weights or the gradients.
+            is_elsewhere = self._is_elsewhere
+            watch = DistantWatch(of_libraries, lambda thing: isinstance(thing, torch.Tensor) or is_elsewhere(thing))
+            self.watches.distant.append(watch)
 
     def _follow_variables(self) -> None:
         # Each function that is found may use further global variables.
@@ -251,7 +278,6 @@ class Baseline:
                 search.look_below(node.get(), node.place, is_in_library=node.room is not None)
             for node in unread:
                 if id(node.get()) in self._ways:
-                    self.left_out.pop(node.path, None)
                     self._open(node, node.get())
             self._follow()
             self._follow_variables()
@@ -297,30 +323,39 @@ class Baseline:
             if kind is Kind.ITERATOR and type(thing).__weakrefoffset__:
                 # One that the script has dropped needs no position, and its workers have to end.
                 node.get = weakref.ref(thing, self._has_freed.append)
-            if kind not in (Kind.DATA, Kind.OPEN):
-                continue
             if kind is Kind.DATA:
                 self._watch_data(node, thing)
-                continue
-            has_room = _has_room(node, type(thing))
-            if node.is_of_model or id(thing) in self._ways:
-                self._open(node, thing)
-            elif node.depth > DEEPEST or self._counted > MOST_OBJECTS:
-                self.left_out[node.path] = None
-                self._unread.append(node)
-            elif has_room:
-                before = len(self.nodes)
-                self._open(node, thing)
-                self._counted += len(self.nodes) - before
-            else:
-                self._unread.append(node)
+            elif kind is Kind.OPEN:
+                self._open_within_limits(node, thing)
+            elif kind is Kind.ITERATOR:
+                self._reach_file_of(node, thing)
+            elif kind and not node.is_of_model and kinds.sign_of_opaque(thing) is not None:
+                self.watches.all[id(thing)] = OpaqueWatch(thing)
+
+    def _open_within_limits(self, node: Node, thing: Any) -> None:
+        has_room = _has_room(node, type(thing))
+        if node.is_of_model or id(thing) in self._ways:
+            self._open(node, thing)
+        elif has_room and node.depth <= DEEPEST and self._counted <= MOST_OBJECTS:
+            before = len(self.nodes)
+            self._open(node, thing)
+            self._counted += len(self.nodes) - before
+        else:
+            self._unread.append(node)
+            self._distant.append(node)
+
+    def _reach_file_of(self, node: Node, iterator: Any) -> None:
+        """Gives the file of a CSV reader a path, so that its position is saved."""
+        if (file := input_files.file_of_reader(iterator)) is not None:
+            node.holders[SLOTS] = Contents(node, SLOTS, {"file": self._reach(file, node, (SLOTS, "file"))})
 
     def _watch_data(self, node: Node, thing: Any) -> None:
         # A tensor with a weak reference can't be swapped, which torch does with those of models.
         is_of_model = isinstance(thing, nn.Parameter) or (len(node.path) > 3 and node.path[-3] in STRUCTURE)
         is_compared = not isinstance(thing, nn.Parameter) and self._small < MOST_SMALL and is_small(thing)
         self._small += is_compared
-        watch = DataWatch(thing, is_compared=is_compared, when_freed=None if is_of_model else self._has_freed.append)
+        when_freed = None if is_of_model else self._has_freed.append
+        watch = DataWatch(thing, is_compared=is_compared, when_freed=when_freed, is_skipped=self._is_elsewhere)
         self.watches.all[id(thing)], node.get = watch, watch.get
 
     def _open(self, node: Node, thing: Any) -> None:
@@ -347,7 +382,7 @@ class Baseline:
             (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
 
     def _open_long(self, node: Node, thing: Any, part: str) -> None:
-        self.watches.all[id(thing)] = LongWatch(thing, part)
+        self.watches.all[id(thing)] = LongWatch(thing, part, self._is_elsewhere)
         if id(thing) not in self._ways:
             self._unread.append(node)
             return
@@ -500,6 +535,11 @@ class _AllBut(frozenset[str]):
         return not super().__contains__(name)
 
 
+def _is_elsewhere(nodes: Mapping[int, Node], is_closed: Callable[[Any], bool], thing: Any) -> bool:
+    """Whether a digest leaves out the contents of ``thing``, because it has a node or does not belong in a snapshot."""
+    return (id(thing) in nodes and nodes[id(thing)].get() is thing) or is_closed(thing)
+
+
 def _has_room(node: Node, kind: type) -> bool:
     if issubclass(kind, kinds.TRAINING_CLASSES) or is_users_class(kind) or kinds.is_environment(kind):
         node.room = None
@@ -521,8 +561,20 @@ def _step(part: str, key: Any, index: int) -> Path:
 def _is_long(items: Any, node: Node) -> bool:
     if len(items) <= LONG or node.path[-1] in STRUCTURE or all(map(is_model_part, items)):
         return False
-    is_of_models = issubclass(type(next(iter(items))), torch.Tensor | nn.Module) and not node.is_data_set
-    return not is_of_models or len(items) > MOST_TENSORS
+    if node.is_data_set:
+        return True
+    if any(map(_holds_input_file, itertools.islice(items, 4))):
+        return False
+    return not issubclass(type(next(iter(items))), torch.Tensor | nn.Module) or len(items) > MOST_TENSORS
+
+
+def _holds_input_file(thing: Any) -> bool:
+    """Whether ``thing`` is an input file or a reader of one, or a record with such a member."""
+    members = [thing]
+    if type(thing) not in SCALARS and kinds.kind_of(thing) is Kind.OPEN:
+        for part in kinds.container_kinds(type(thing)):
+            members += itertools.islice(kinds.each_member(thing, part), MOST_FIELDS)
+    return any(input_files.is_input_file(each) or input_files.file_of_reader(each) for each in members)
 
 
 def shown(path: Path) -> str:

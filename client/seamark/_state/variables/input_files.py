@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import bz2
 import codecs
+import csv
 import gc
 import gzip
 import io
+import itertools
 import lzma
 import mmap
 import os
@@ -31,6 +33,7 @@ OPENERS: dict[str, Callable[[str], Any]] = {
 MARGINS = (1 << 16, 1 << 20, 1 << 24)
 """How many bytes around a text file's position are searched for the ends of lines, in successive tries."""
 
+_CSV_READER = type(csv.reader(()))
 _BINARY = (io.FileIO, io.BufferedReader, gzip.GzipFile, bz2.BZ2File, lzma.LZMAFile)
 
 
@@ -43,6 +46,18 @@ def is_input_file(thing: Any) -> bool:
         return type(binary) in _BINARY and not binary.closed and not binary.writable() and bool(binary.seekable())
     except (OSError, ValueError):  # its buffer is detached, or its descriptor is closed
         return False
+
+
+def file_of_reader(thing: Any) -> Any:
+    """Returns the input file of a ``csv.reader`` or ``csv.DictReader``, which read no line ahead. Otherwise None."""
+    reader = vars(thing).get("reader") if issubclass(type(thing), csv.DictReader) else thing
+    return next(filter(is_input_file, gc.get_referents(reader)), None) if type(reader) is _CSV_READER else None
+
+
+def read_header(reader: Any) -> None:
+    """Makes a ``csv.DictReader`` read its first row, before its file is moved to a later one."""
+    if isinstance(reader, csv.DictReader):
+        reader.fieldnames = reader.fieldnames
 
 
 def position_in(file: Any) -> int | None:
@@ -139,8 +154,9 @@ def _relative(path: str) -> str:
 
 def _newline_of(file: io.TextIOWrapper) -> str | None:
     """Returns the ``newline`` argument of a text file, which has no attribute for it."""
-    texts = (each for each in gc.get_referents(file) if type(each) is str)
-    return next((text for text in texts if text in ("", "\n", "\r", "\r\n")), None)
+    # The text that it has decoded comes after its ``errors``, and may look like this argument too.
+    settings = itertools.takewhile(lambda each: each is not file.errors, gc.get_referents(file))
+    return next((each for each in settings if type(each) is str and each in ("", "\n", "\r", "\r\n")), None)
 
 
 def _has_other_threads() -> bool:
@@ -153,18 +169,21 @@ def _position_after_next(file: Any) -> int | None:
     """Returns the position of a text file whose ``tell`` fails because ``next()`` was called, and leaves it there.
 
     The file has decoded the bytes up to its buffer's position. This reads the lines that are left of these, counts
-    as many line feeds backwards in the bytes, and returns to the line that it finds.
+    as many ends of lines backwards in the bytes, and returns to the line that it finds.
     """
-    if type(file.buffer) is not io.BufferedReader or _newline_of(file) in ("\r", "\r\n"):
+    # In these encodings, a line can't be decoded without the lines before it.
+    if type(file.buffer) is not io.BufferedReader or codecs.lookup(file.encoding).name.startswith(("iso2022", "hz")):
         return None
+    lines = _EncodedLines(file)
     chunk_end = file.buffer.tell()
-    if not _has_plain_lines(file, chunk_end):
+    if not lines.can_decode_after(chunk_end):
         return None
     first = line = file.readline()
-    line_feeds = 0
-    while line.endswith("\n") and file.buffer.tell() == chunk_end:
-        line, line_feeds = file.readline(), line_feeds + 1
-    start = _start_of_line(file.fileno(), chunk_end, line_feeds)
+    whole_lines = 0
+    while line.endswith(lines.endings) and file.buffer.tell() == chunk_end:
+        line = file.readline()
+        whole_lines += 1
+    start = lines.position_at(lines.start_of_line(chunk_end, whole_lines))
     file.seek(start)
     # The script may have read a part of that line.
     used = len(file.readline()) - len(first)
@@ -175,32 +194,77 @@ def _position_after_next(file: Any) -> int | None:
     return int(file.tell())
 
 
-def _start_of_line(descriptor: int, offset: int, lines_back: int) -> int:
-    """Returns the offset of the line that begins ``lines_back`` lines before the one with the byte at ``offset``."""
-    while offset:
-        size = min(offset, MARGINS[0])
-        offset -= size
-        before, *lines = os.pread(descriptor, size, offset).rsplit(b"\n", lines_back + 1)
-        if len(lines) > lines_back:
-            return offset + len(before) + 1
-        lines_back -= len(lines)
-    return 0
+class _EncodedLines:
+    """Finds the lines of a text file in its bytes, without moving it.
 
+    Attributes:
+        endings: how the lines end that the file returns.
+    """
 
-def _has_plain_lines(file: Any, offset: int) -> bool:
-    """Whether the text around ``offset`` can be decoded from the start of any line, and each ends with a line feed."""
-    if "\n".encode(file.encoding).removeprefix(codecs.BOM_UTF8) != b"\n" or file.encoding.startswith("iso2022"):
+    def __init__(self, file: Any) -> None:
+        self._file = file
+        self._size = os.fstat(file.fileno()).st_size
+        self._newline = _newline_of(file)
+        self.endings = (self._newline,) if self._newline else ("\n", "\r")
+        decoder = codecs.getincrementaldecoder(file.encoding)("ignore")
+        decoder.decode(head := self._read(0, 4))
+        self._state = decoder.getstate()[1]
+        """The decoder's state after the byte order mark."""
+        name = codecs.lookup(file.encoding).name
+        is_big_endian = name.endswith("-be") or head.startswith((codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
+        width = {"utf-16": 2, "utf-32": 4}.get(name[:6], 1)
+        self._unit = np.dtype(f"{'>' if is_big_endian else '<'}u{width}")
+
+    def position_at(self, offset: int) -> int:
+        """Returns the argument of ``seek`` for the start of a line. Its upper bits have the state of the decoder."""
+        state = self._state if self._newline else self._state << 1
+        return offset and offset | state << 64
+
+    def start_of_line(self, offset: int, lines_back: int) -> int:
+        """Returns the offset of the line that begins ``lines_back`` lines before the one that is open at ``offset``."""
+        margin = MARGINS[0]
+        while True:
+            first = max(offset - margin, 0)
+            ends = self._ends_between(first, offset)
+            if len(ends) > lines_back:
+                return ends[-1 - lines_back]
+            if not first:
+                return 0
+            margin *= 16
+
+    def can_decode_after(self, offset: int) -> bool:
+        """Whether the line that is open at ``offset`` can be read, with all that the file would read ahead."""
+        for margin in MARGINS:
+            end = offset + 2 * margin
+            if end >= self._size or self._ends_between(offset, offset + margin):
+                start = self.start_of_line(offset, 0)
+                decoder = codecs.getincrementaldecoder(self._file.encoding)(self._file.errors)
+                if start:
+                    decoder.setstate((b"", self._state))
+                try:
+                    decoder.decode(self._read(start, end), end >= self._size)
+                except UnicodeError:
+                    return False
+                return True
         return False
-    for margin in MARGINS:
-        first = max(offset - 2 * margin, 0)
-        data = os.pread(file.fileno(), offset + 2 * margin - first, first)
-        begin = data.find(b"\n", 0, margin) + 1 if first else 0
-        is_at_end = first + len(data) < offset + 2 * margin
-        if (first and not begin) or not (is_at_end or b"\n" in data[offset - first : -margin]):
-            continue
-        try:
-            codecs.getincrementaldecoder(file.encoding)(file.errors).decode(data[begin:], is_at_end)
-        except UnicodeError:
-            return False
-        return data.removesuffix(b"" if is_at_end else b"\r").count(b"\r") == data.count(b"\r\n")
-    return False
+
+    def _ends_between(self, first: int, end: int) -> list[int]:
+        """Returns the offsets behind the ends of lines that a reader of these bytes can be sure of."""
+        width = self._unit.itemsize
+        first -= first % width
+        data = self._read(first, end)
+        units = np.frombuffer(data, self._unit, len(data) // width)
+        is_feed = units == ord("\n")
+        is_return = units == ord("\r")
+        if self._newline == "\r\n":
+            is_end = is_feed & np.concatenate(([False], is_return))[:-1]
+        elif self._newline:
+            is_end = units == ord(self._newline)
+        else:
+            # The reader holds back a carriage return until it sees whether a line feed follows.
+            is_end = is_feed | (is_return & ~np.concatenate((is_feed, [end < self._size]))[1:])
+        ends: list[int] = (first + (np.flatnonzero(is_end) + 1) * width).tolist()
+        return ends
+
+    def _read(self, first: int, end: int) -> bytes:
+        return os.pread(self._file.fileno(), end - first, first)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import array
+import builtins
 import ctypes
 import datetime
 import decimal
@@ -15,6 +16,7 @@ import enum
 import fractions
 import functools
 import io
+import itertools
 import mmap
 import pathlib
 import socket
@@ -22,21 +24,23 @@ import sys
 import threading
 import types
 import uuid
-from collections import OrderedDict, UserDict, UserList, deque
+from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.lib.format import descr_to_dtype
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from seamark._base.logger_packages import is_logger_class
-from seamark._base.user_code import has_hooks, is_users_class, is_users_function
+from seamark._base.user_code import has_hooks, is_users_class, is_users_file, is_users_function
 from seamark._state.megatron import DATA_PARALLEL
 from seamark._state.random_numbers import is_generator
 from seamark._torch import gpu
+from seamark._torch.tensors import version_of
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
@@ -67,6 +71,8 @@ ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "path": (pathlib.PurePath, str, pathlib.Path),
     "datetime": (datetime.datetime, datetime.datetime.isoformat, datetime.datetime.fromisoformat),
     "date": (datetime.date, datetime.date.isoformat, datetime.date.fromisoformat),
+    "time": (datetime.time, datetime.time.isoformat, datetime.time.fromisoformat),
+    "ellipsis": (types.EllipsisType, lambda _: None, lambda _: ...),
     "timedelta": (datetime.timedelta, datetime.timedelta.total_seconds, lambda plain: datetime.timedelta(0, plain)),
     "decimal": (decimal.Decimal, str, decimal.Decimal),
     "fraction": (fractions.Fraction, str, fractions.Fraction),
@@ -75,13 +81,17 @@ ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "dtype": (torch.dtype, str, lambda plain: {str(each): each for each in _dtypes()}[plain]),
     # After a fault, a rank may have a GPU with another number.
     "device": (torch.device, lambda atom: gpu.place_of(atom) or atom.type, lambda plain: _device(plain)),
-    "numpy": (np.generic, lambda atom: (atom.dtype.str, atom.tobytes()), lambda plain: _numpy_scalar(*plain)),
-    "numpy dtype": (np.dtype, lambda atom: atom.str, np.dtype),
+    "numpy": (np.generic, lambda atom: (plain_dtype(atom.dtype), atom.tobytes()), lambda plain: _numpy_scalar(*plain)),
+    "numpy dtype": (np.dtype, lambda atom: plain_dtype(atom), descr_to_dtype),
 }
 """Immutable value types, keyed by their stored name: the class, and its converters to and from plain data."""
 
-CONTAINERS = (dict, list, tuple, set, frozenset, deque)
-NAMESPACES = (argparse.Namespace, types.SimpleNamespace, UserDict, UserList)
+FROZEN_DICTS: tuple[Any, ...] = (vars(builtins)["frozendict"],) if sys.version_info >= (3, 15) else ()
+SENTINELS: tuple[Any, ...] = (vars(builtins)["sentinel"],) if sys.version_info >= (3, 15) else ()
+SEQUENCES = (list, tuple, set, frozenset, deque)
+CONTAINERS = (dict, *SEQUENCES, *FROZEN_DICTS)
+IMMUTABLE_CONTAINERS = (tuple, frozenset, *FROZEN_DICTS)
+NAMESPACES = (argparse.Namespace, types.SimpleNamespace, UserDict, UserList, ChainMap)
 TRAINING_CLASSES = (nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler, DataLoader, Dataset, Sampler)
 LOCKS = (threading.Condition, threading.Event, type(threading.Lock()), type(threading.RLock()))
 HANDLES = (io.IOBase, socket.socket, threading.Thread, *LOCKS)
@@ -96,7 +106,24 @@ CHANNELS = {
     "socket.socket",
 }
 """Classes that deliver data from another thread or process, listed by name to avoid importing them."""
+RESOURCE_MODULES = frozenset(
+    {
+        "argparse", "asyncio", "bz2", "cProfile", "codecs", "concurrent", "contextlib", "contextvars", "csv", "ctypes",
+        "dbm", "gzip", "http", "importlib", "io", "logging", "lzma", "mmap", "multiprocessing", "posix", "profiling",
+        "queue", "select", "selectors", "shelve", "socket", "sqlite3", "ssl", "subprocess", "tarfile", "tempfile",
+        "thread", "threading", "typing", "urllib", "warnings", "weakref", "weakrefset", "zipfile",
+    }
+)  # fmt: skip
+"""The standard modules whose objects belong to a process. Those of any other standard module are data."""
+RECORDS: dict[type, tuple[str, ...]] = {slice: ("start", "stop", "step")}
+"""Immutable types that are created from these attributes."""
+if sys.version_info >= (3, 14):
+    from string.templatelib import Interpolation, Template
+
+    RECORDS[Template] = ("strings", "interpolations")
+    RECORDS[Interpolation] = ("value", "expression", "conversion", "format_spec")
 LEADING_ON: dict[type, tuple[str, ...]] = {
+    **RECORDS,
     types.FunctionType: ("__closure__", "__defaults__", "__kwdefaults__"),
     types.MethodType: ("__self__", "__func__"),
     functools.partial: ("func", "args", "keywords"),
@@ -130,7 +157,8 @@ def kind_of(thing: Any) -> Kind:
         # Its contents are in its file. The result of a computation with it has none.
         return Kind.OF_PROCESS
     if issubclass(kind, np.ndarray):
-        return Kind.CLOSED if thing.dtype.hasobject or thing.dtype.names else Kind.DATA
+        has_hidden_objects = thing.dtype.hasobject and thing.dtype.kind != "O"
+        return Kind.CLOSED if has_hidden_objects or "_mask" in attributes_of(thing) else Kind.DATA
     if issubclass(kind, type):
         return Kind.OPEN if is_users_class(thing) and not issubclass(thing, enum.Enum) else Kind.OF_PROCESS
     if kind is types.FunctionType:
@@ -162,9 +190,49 @@ def _kind_of_class(kind: type) -> Kind | None:
     if has_contents and (is_users_class(kind) or is_environment(kind)):
         return Kind.OPEN
     is_internal = package == "torch" and not module.startswith("torch.distributions.")
-    if _is_standard(kind) or is_internal or is_logger_class(kind) or hasattr(kind, "__del__"):
+    if is_standard(kind) or is_internal or is_logger_class(kind) or hasattr(kind, "__del__"):
         return Kind.OF_PROCESS
     return _NEEDS_A_LOOK if has_contents else Kind.CLOSED
+
+
+def is_unreadable_data(thing: Any) -> bool:
+    """Whether an object that no snapshot can hold is data of Python or the script, such as a running hash."""
+    kind = type(thing)
+    if not is_standard(kind):
+        return kind_of(thing) is Kind.CLOSED and is_users_class(kind, is_users_file)
+    is_code = callable(thing) or issubclass(kind, (types.ModuleType, types.FrameType, types.TracebackType))
+    is_resource = str(kind.__module__).lstrip("_").partition(".")[0] in RESOURCE_MODULES
+    return kind_of(thing) is Kind.OF_PROCESS and not (is_code or is_resource or kind is dict)
+
+
+def sign_of_opaque(thing: Any) -> object:
+    """Returns a value that changes with an object that no snapshot can hold, or None if there is no such value."""
+    kind = type(thing)
+    if kind in (io.StringIO, io.BytesIO):
+        return None if thing.closed else thing.tell()
+    if is_standard(kind) and hasattr(kind, "hexdigest"):
+        return thing.hexdigest() if thing.digest_size else thing.hexdigest(8)
+    if issubclass(kind, torch.Tensor) and not (isinstance(thing, nn.Parameter) or thing.is_inference()):
+        return version_of(thing)
+    return None
+
+
+def class_name(thing: Any) -> tuple[str, str]:
+    """Returns the module and qualified name of an object's class, or of the object itself if it is a function."""
+    named = thing if type(thing) is types.FunctionType else type(thing)
+    return str(named.__module__), named.__qualname__
+
+
+def plain_dtype(dtype: np.dtype[Any]) -> Any:
+    """Describes a data type of NumPy for ``descr_to_dtype``."""
+    return dtype.descr if dtype.names else dtype.str
+
+
+def made_record(kind: Any, fields: list[Any]) -> Any:
+    """Creates an instance of one of `RECORDS` from its attributes."""
+    if RECORDS[kind][0] == "strings":
+        fields = [part for pair in itertools.zip_longest(*fields, fillvalue="") for part in pair]
+    return kind(*fields)
 
 
 def sort_again() -> None:
@@ -200,14 +268,14 @@ def _is_layer_or_sampler(kind: type) -> bool:
 def is_input(thing: Any) -> bool:
     """Whether ``thing`` is a source of data outside of the script's objects, such as a queue, pipe or input file."""
     kind = type(thing)
-    if _is_standard(kind) and issubclass(kind, io.IOBase):
+    if is_standard(kind) and issubclass(kind, io.IOBase):
         try:
             return bool(not thing.closed and thing.readable() and not thing.writable())
         except ValueError:  # its buffer is detached
             return False
     if kind is mmap.mmap or _names_of_bases(kind) & CHANNELS:
         return True
-    if _is_standard(kind) or kind_of(thing) is not Kind.OF_PROCESS:
+    if is_standard(kind) or kind_of(thing) is not Kind.OF_PROCESS:
         return False
     # A library's queue is usually that of a logger. Its pipes lead to workers, such as a simulator's environments.
     wanted = CHANNELS if is_users_class(kind) else {PIPE}
@@ -217,7 +285,8 @@ def is_input(thing: Any) -> bool:
 
 
 @_by_class
-def _is_standard(kind: type) -> bool:
+def is_standard(kind: type) -> bool:
+    """Whether a class is from Python's standard library."""
     return str(kind.__module__).partition(".")[0] in sys.stdlib_module_names
 
 
@@ -232,8 +301,8 @@ def container_kinds(kind: type) -> tuple[str, ...]:
     if issubclass(kind, type):
         return (ATTRIBUTES,)
     has = {
-        ITEMS: issubclass(kind, dict),
-        SEQUENCE: issubclass(kind, CONTAINERS[1:]),
+        ITEMS: issubclass(kind, (dict, *FROZEN_DICTS)),
+        SEQUENCE: issubclass(kind, SEQUENCES),
         ATTRIBUTES: kind.__dictoffset__ and kind is not OrderedDict,
         SLOTS: _slots_of(kind),
     }
@@ -261,7 +330,9 @@ def epoch_properties(kind: type) -> tuple[str, ...]:
 
 def can_change(kind: type, part: str) -> bool:
     """Whether the given part of a ``kind`` instance is mutable."""
-    return not {SEQUENCE: issubclass(kind, tuple | frozenset), SLOTS: kind in LEADING_ON}.get(part, False)
+    if part in (ITEMS, SEQUENCE):
+        return not issubclass(kind, IMMUTABLE_CONTAINERS)
+    return part != SLOTS or kind not in LEADING_ON
 
 
 def attributes_of(thing: object) -> dict[str, Any]:
@@ -308,6 +379,11 @@ def members(thing: Any, part: str) -> Iterable[Any]:
     return (attributes_of(thing) if part == ATTRIBUTES else contents(thing, part)).values()
 
 
+def keys_of(mapping: Any) -> list[Any]:
+    """Returns the keys of a dict."""
+    return list(_plain_class(mapping).keys(mapping))
+
+
 def each_member(thing: Any, part: str) -> Iterator[Any]:
     """Iterates over the values in one part of ``thing``, without copying a container."""
     found: Iterator[Any] = _plain_class(thing).__iter__(thing) if part == SEQUENCE else iter(members(thing, part))
@@ -340,14 +416,24 @@ def update(thing: Any, part: str, values: dict[Any, Any], removed: Iterable[Any]
         plain.__setitem__(mapping, key, value)
 
 
-def replace(thing: Any, part: str, values: dict[Any, Any]) -> None:
-    """Replaces the whole contents of a dict or sequence in place."""
+def replace(thing: Any, keys: list[Any] | None, values: list[Any]) -> None:
+    """Replaces the whole contents of a dict, or without ``keys`` those of a sequence, in place."""
     plain = _plain_class(thing)
     plain.clear(thing)
-    if part == ITEMS:
-        update(thing, part, values)
+    if keys is None:
+        (plain.update if plain is set else plain.extend)(thing, values)
     else:
-        (plain.update if plain is set else plain.extend)(thing, values.values())
+        for key, value in zip(keys, values, strict=True):
+            plain.__setitem__(thing, key, value)
+
+
+def made_immutable(kind: type, keys: list[Any] | None, values: list[Any]) -> Any:
+    """Creates an instance of a subclass of `IMMUTABLE_CONTAINERS` without running that class's code."""
+    plain: Any = _plain_base(kind)
+    try:
+        return plain.__new__(kind, values if keys is None else zip(keys, values, strict=True))
+    except TypeError:  # a class in C, as that of the result of torch.max
+        return tuple(values)
 
 
 def _plain_class(container: object) -> Any:
@@ -368,6 +454,6 @@ def _device(plain: int | str) -> torch.device:
     return torch.device(plain) if isinstance(plain, str) else gpu.device_at(plain)
 
 
-def _numpy_scalar(dtype: str, data: bytes) -> Any:
-    kind: Any = np.dtype(dtype)
-    return np.frombuffer(data, kind)[0] if data else kind.type()
+def _numpy_scalar(dtype: Any, data: bytes) -> Any:
+    kind: Any = descr_to_dtype(dtype)
+    return np.frombuffer(bytearray(data), kind)[0] if data else kind.type()

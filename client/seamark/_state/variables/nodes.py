@@ -20,6 +20,12 @@ def reachable(nodes: Sequence[Any], values: Iterable[Any]) -> set[int]:
     return found
 
 
+def column_in(nodes: Sequence[Any], values: Sequence[Any]) -> Any:
+    """Returns the column that stands in the place of a long container's keys or values, or None if there is none."""
+    is_new = len(values) == 1 and type(values[0]) is tuple and values[0][0] == "new"
+    return values[0] if is_new and nodes[values[0][1]][0] == "column" else None
+
+
 def has_weights(nodes: Sequence[Any], values: Iterable[Any]) -> bool:
     """Whether ``values`` lead to a trainable tensor."""
     return any(nodes[number][0] == "tensor" and nodes[number][4] for number in reachable(nodes, values))

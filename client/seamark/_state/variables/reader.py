@@ -13,11 +13,13 @@ creates it again. Trainable weights are restored in any case.
 from __future__ import annotations
 
 import array
+import contextlib
 import dataclasses
 import enum
 import functools
 import random
 import sys
+import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Mapping
 from types import CellType, MethodType, SimpleNamespace
@@ -25,6 +27,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.lib.format import descr_to_dtype
 from torch import nn
 
 from seamark._base.user_code import is_users_class
@@ -33,10 +36,12 @@ from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
 from seamark._state.variables import first_use, functions, input_files, kinds, tables
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path, shown
-from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
-from seamark._state.variables.nodes import has_weights, reachable
+from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind, class_name
+from seamark._state.variables.losses import Loss, Missing
+from seamark._state.variables.nodes import column_in, has_weights, reachable
+from seamark._state.variables.unpacking import Presents, Unpacker, nothing
 from seamark._state.variables.watches import LongWatch
-from seamark._state.variables.writer import FACTORIES, class_name
+from seamark._state.variables.writer import FACTORIES
 from seamark._torch import gpu
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
@@ -52,13 +57,6 @@ GENERATORS: dict[str, Callable[[Any, int], Any]] = {
 }
 
 
-class _Missing(Exception):
-    """Raised when a saved value can't be recreated and the new process has no value to use instead."""
-
-    def __init__(self, *, is_loss: bool = True) -> None:
-        self.is_loss = is_loss
-
-
 class VariableReader:
     """Applies saved variable changes in a single pass.
 
@@ -68,7 +66,7 @@ class VariableReader:
         ready: objects that are already restored, keyed by node number: iterators and parts of optimizer state.
 
     Attributes:
-        lost: the variables and attributes that could not be given their values.
+        lost: the variables and attributes that could not be given their values, and what that means.
         left_as_made: those that are left as the setup made them, because they belong to a value that is missing.
         files: the path, object and saved position of each input file.
         missing_files: the names of the input files and memmaps that are gone, or too short for their positions.
@@ -78,7 +76,12 @@ class VariableReader:
     def __init__(self, baseline: Baseline, saved: Mapping[str, Any], ready: Mapping[int, Any]) -> None:
         self._baseline, self._saved = baseline, saved
         self._made: dict[int, Any] = dict(ready)
+        self._unpacker = Unpacker(weakref.proxy(self), saved.get("nodes", ()))
         self._filled: set[int] = set()
+        """The ids of the objects that must not be filled with another saved value."""
+        for path in {node[1] for node in saved.get("nodes", ()) if node[0] == "setup"}:
+            with contextlib.suppress(Missing):
+                self._filled.update(map(id, self.first_items(path, 0)))
         self._helpers: set[type] = set()
         """Classes whose instances are recreated only if all of their attributes can be restored."""
         self._iterators: dict[int, Any] = {}
@@ -87,7 +90,7 @@ class VariableReader:
         self._path: Path = ()
         self.files: list[tuple[Path, Any, int]] = []
         self.missing_files: list[str] = []
-        self.lost: list[Path] = []
+        self.lost: dict[Path, Loss] = {}
         self.left_as_made: list[Path] = []
         self.old_iterators: list[tuple[Any, Any]] = []
 
@@ -145,6 +148,8 @@ class VariableReader:
     def seek_files(self) -> None:
         """Moves the input files that `apply` has met to their positions. Call it after the iterators have read them."""
         for path, file, position in self.files:
+            if (reader := self._baseline.node_of(file)) and position:
+                input_files.read_header(reader.parent and reader.parent.get())
             if not input_files.seek(file, position):
                 self.missing_files.append(shown(path))
 
@@ -152,10 +157,14 @@ class VariableReader:
         self._path = path or self._path
         try:
             return action(*arguments)
-        except _Missing as missing:
-            if missing.is_loss and path:
-                self.lost.append(path)
+        except Missing as missing:
+            if path:
+                self._note_loss(path, missing.loss)
             return MISSING
+
+    def _note_loss(self, path: Path, loss: Loss) -> None:
+        if loss:
+            self.lost[path] = max(loss, self.lost.get(path, loss))
 
     def _values_at(
         self, path: Path, part: str, saved: Mapping[Any, Any], present: Mapping[Any, Any], holder: Contents | None
@@ -169,11 +178,27 @@ class VariableReader:
                 is_replaced = own is holder.first_value(key) and not self._may_stay(value, own)
                 own = MISSING if is_replaced else own
             found[key] = self._try((*path, part, key), self._value, value, own)
+            if found[key] is MISSING:
+                self._weigh_loss((*path, part, key), holder.first_value(key) if holder else MISSING)
         if holder and part in (kinds.ATTRIBUTES, kinds.SLOTS):
             for key in self._left_as_made(holder, saved, found):
                 self.left_as_made.append((*path, part, key))
                 found[key] = MISSING
+                self._excuse((*path, part, key))
         return {key: value for key, value in found.items() if value is not MISSING}
+
+    def _weigh_loss(self, path: Path, first: Any) -> None:
+        """Judges a lost variable or attribute by the value ``first`` that it has from the setup."""
+        if callable(first):
+            # The script would go on with the function that the loop has replaced.
+            self._note_loss(path, Loss.DATA)
+        elif first is MISSING and len(path) == 3:
+            # The script can't use this variable before it has set it again.
+            self._excuse(path)
+
+    def _excuse(self, path: Path) -> None:
+        if path in self.lost:
+            self.lost[path] = Loss.UNCLEAR
 
     def _may_stay(self, saved: Any, first: Any) -> bool:
         """Whether the setup's value ``first`` can serve for a saved value that has replaced it.
@@ -227,7 +252,7 @@ class VariableReader:
     def _old(self, path: Path) -> Any:
         node = self._baseline.resolve(path)
         if node is None or (thing := node.get()) is None:
-            raise _Missing
+            raise Missing
         return thing
 
     def _holder(self, path: Path, part: str) -> Contents | None:
@@ -243,23 +268,26 @@ class VariableReader:
 
     def _replace(self, path: Path, part: str, keys: list[Any] | None, values: list[Any]) -> None:
         thing = self._old_with(path, part)
-        kinds.replace(thing, part, contents := self._contents(keys, values, kinds.contents(thing, part)))
+        try:
+            found_keys, found = self._contents(keys, values, thing, part)
+        except Missing as missing:
+            raise Missing(missing.loss.in_collection()) from None
+        kinds.replace(thing, found_keys, found)
         if holder := self._holder(path, part):
-            holder.always.update(contents)
+            holder.always.update(range(len(found)) if found_keys is None else found_keys)
 
     def _old_with(self, path: Path, part: str) -> Any:
         thing = self._old(path)
         if kinds.kind_of(thing) is not Kind.OPEN or part not in kinds.container_kinds(type(thing)):
-            raise _Missing
+            raise Missing
         if not kinds.can_change(type(thing), part):
-            raise _Missing
-        if watch := self._baseline.watches.all.get(id(thing)):
-            watch.has_changed = True
+            raise Missing
+        self._baseline.watches.note_change(id(thing))
         return thing
 
     def _fill_old(self, path: Path, node: tuple[Any, ...]) -> None:
         if node[0] == "left":
-            raise _Missing(is_loss=node[1] is not None)
+            raise Missing(Loss.of_left(*node[1:]).in_collection())
         thing = self._old(path)
         if node[0] == "iterator":
             self.old_iterators.append((thing, node[2]))
@@ -270,19 +298,32 @@ class VariableReader:
         if node[0] == "table":
             self._fill_old_table(path, thing, self._table(node))
             return
-        if watch := self._baseline.watches.all.get(id(thing)):
-            watch.has_changed = True
+        self._baseline.watches.note_change(id(thing))
         if node[0] == "order":
             order = self._saved["tensors"][node[1]].tolist()
-            if not isinstance(watch, LongWatch) or len(order) != len(watch.first):
-                raise _Missing
-            thing[:] = map(watch.first.__getitem__, order)
+            if len(first := self.first_items(path, 0)) != len(order):
+                raise Missing
+            thing[:] = map(first.__getitem__, order)
+        elif node[0] == "members":
+            self._fill_members(thing, *node[1:])
         elif self._data(node, thing, in_place=True) is not thing:
-            raise _Missing
+            raise Missing
+
+    def _fill_members(self, thing: Any, part: str, saved: list[Any]) -> None:
+        """Restores the members of an immutable object, which works only for those that can be filled in place."""
+        members = list(kinds.members(thing, part)) if part in kinds.container_kinds(type(thing)) else []
+        if len(members) != len(saved):
+            raise Missing
+        for value, member in zip(saved, members, strict=True):
+            if type(value) is tuple and value[0] == "new":
+                node = self._saved["nodes"][value[1]]
+                is_data = node[0] in ("tensor", "array", "objects")
+                if (self._data(node, member, in_place=True) if is_data else self._value(value, member)) is not member:
+                    raise Missing(Loss.DATA)
 
     def _fill_old_table(self, path: Path, table: Any, saved: Any) -> None:
         if type(table) is not type(saved):
-            raise _Missing
+            raise Missing
         tables.fill_table(table, saved)
         if holder := self._holder(path, kinds.ATTRIBUTES):
             holder.always.add(tables.STORAGE)
@@ -296,18 +337,20 @@ class VariableReader:
         if word == "old":
             return self._old(*details)
         if word == "atom":
-            return _member(*details[1]) if details[0] == "enum" else ATOMS[details[0]][2](details[1])
+            return _atom(*details)
         if word == "left":
-            return _kept(present, is_loss=details[0] is not None)
+            return self._instead_of_left(present, Loss.of_left(*details))
         if (number := details[0]) in self._made:
             return self._made[number]
         node = self._saved["nodes"][number]
         if node[0] == "left":
-            return _kept(present, is_loss=node[1] is not None)
+            return self._instead_of_left(present, Loss.of_left(*node[1:]))
+        if node[0] == "member":
+            return self._unpacker.member(*node[1:])
         if node[0] == "iterator":
             if self._iterators.get(number, MISSING) is MISSING:
                 self._iterators[number] = present
-            return _kept(present, is_loss=False)
+            return _kept(present, Loss.NONE)
         if id(present) in self._filled or self._baseline.node_of(present):
             present = MISSING
         self._filled.add(id(present))
@@ -318,16 +361,21 @@ class VariableReader:
         elif node[0] == "no_grad":
             made = torch.no_grad()(self._value(node[1], functions.inside_no_grad(present) or MISSING))
         elif node[0] == "subclass":
-            made = torch.Tensor.as_subclass(self._value(node[1], MISSING), self._class_named(*node[2]))
+            made = torch.Tensor.as_subclass(self._value(node[1], MISSING), self.class_named(*node[2]))
             vars(made).update(self._value(node[3], MISSING))
         else:
             made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
         self._made[number] = made
         return made
 
+    def _instead_of_left(self, present: Any, loss: Loss) -> Any:
+        """Returns ``present`` if code that has run again may have made it, for a value that was not saved."""
+        is_from_setup = type(present) in SCALARS or self._baseline.node_of(present)
+        return _kept(MISSING if loss and is_from_setup else present, loss)
+
     def _table(self, node: tuple[Any, ...]) -> Any:
         if (table := tables.made_table(self._value(node[1], MISSING))) is None:
-            raise _Missing
+            raise Missing
         return table
 
     def _input(self, node: tuple[Any, ...], present: Any) -> Any:
@@ -337,30 +385,74 @@ class VariableReader:
             file = input_files.reopened_file(present, *node[1:-1])
         except OSError:
             self.missing_files.append(node[1])
-            raise _Missing from None
+            raise Missing from None
         self.files.append((self._path, file, int(node[-1])))
         return file
 
-    def _contents(self, keys: list[Any] | None, values: list[Any], present: Mapping[Any, Any]) -> dict[Any, Any]:
-        found = range(len(values)) if keys is None else [self._value(key, MISSING) for key in keys]
-        return {key: self._value(value, present.get(key, MISSING)) for key, value in zip(found, values, strict=True)}
+    def _contents(
+        self, keys: list[Any] | None, values: list[Any], present: Any, part: str
+    ) -> tuple[list[Any] | None, list[Any]]:
+        """Returns the keys and the values of one part of an object. ``present`` is this process's, or ``MISSING``."""
+        found_keys = None if keys is None else self._series(keys, nothing)
+        before = functools.cache(lambda: kinds.contents(present, part))
+
+        def present_at(index: int) -> Any:
+            return before().get(index if found_keys is None else found_keys[index], MISSING)
+
+        return found_keys, self._series(values, nothing if present is MISSING else present_at)
+
+    def _series(self, saved: list[Any], presents: Presents) -> list[Any]:
+        if (column := column_in(self._saved["nodes"], saved)) is None:
+            return self.values(saved, presents)
+        try:
+            return self._unpacker.column(column, presents)
+        except Missing as missing:
+            raise Missing(max(missing.loss.in_collection(), Loss.UNCLEAR)) from None
+
+    def values(self, saved: list[Any], presents: Presents, *, are_attributes: bool = False) -> list[Any]:
+        """Restores the members of a container, which is lost with any of them. Attributes are lost one by one."""
+        found = []
+        losses = []
+        for index, value in enumerate(saved):
+            try:
+                found.append(value if type(value) in SCALARS else self._value(value, presents(index)))
+            except Missing as missing:
+                found.append(MISSING)
+                losses.append(missing.loss)
+        if losses and are_attributes:
+            self._note_loss(self._path, max(losses))
+        elif losses:
+            has_others = any(each is not MISSING and not self._baseline.node_of(each) for each in found)
+            raise Missing(max(*losses, Loss.UNCLEAR if has_others else Loss.NONE))
+        return found
+
+    def data(self, saved: Any) -> Any:
+        """Restores a tensor or an array that only one value refers to."""
+        return self._data(self._saved["nodes"][saved[1]], MISSING, in_place=False)
+
+    def first_items(self, path: Path, count: int) -> list[Any]:
+        """Returns the items that a long container of the baseline had at first, which must be ``count`` or more."""
+        watch = self._baseline.watches.all.get(id(self._old(path)))
+        if not isinstance(watch, LongWatch) or len(watch.first) < count:
+            raise Missing
+        return watch.first
 
     def _object(self, number: int, present: Any) -> Any:
         _, name, parts, detail = self._saved["nodes"][number]
+        if record := _RECORDS.get(tuple(name)):
+            return kinds.made_record(record, self.values(parts[kinds.SLOTS][1], nothing))
         is_there = present is not MISSING and class_name(present) == tuple(name) and kinds.kind_of(present) is Kind.OPEN
         if not is_there and (made := self._callable(tuple(name), parts, detail)) is not None:
             return made
-        kind = type(present) if is_there else self._class_named(*name)
-        if issubclass(kind, tuple | frozenset):
-            before = kinds.contents(present, SEQUENCE) if is_there else {}
-            items = self._contents(None, parts[SEQUENCE][1], before)
-            if is_there and list(map(id, items.values())) == list(map(id, before.values())):
+        kind = type(present) if is_there else self.class_named(*name)
+        if issubclass(kind, kinds.IMMUTABLE_CONTAINERS):
+            part = ITEMS if ITEMS in parts else SEQUENCE
+            keys, values = self._contents(*parts[part], present if is_there else MISSING, part)
+            has_values = is_there and list(map(id, values)) == list(map(id, kinds.members(present, part)))
+            if has_values and (keys is None or keys == kinds.keys_of(present)):
                 return present
-            try:
-                return (tuple if issubclass(kind, tuple) else frozenset).__new__(kind, items.values())  # type: ignore[type-var]
-            except TypeError:  # a class in C, as that of the result of torch.max
-                return tuple(items.values())
-        thing = self._made[number] = present if is_there else self._empty(kind, detail)
+            return kinds.made_immutable(kind, keys, values)
+        thing = self._made[number] = present if is_there else self.empty(kind, detail)
         try:
             for part in parts.keys() & kinds.container_kinds(kind):
                 self._fill(thing, part, *parts[part])
@@ -368,8 +460,8 @@ class VariableReader:
             if lacking := [name for name in names if name not in kinds.attributes_of(thing)]:
                 self._incomplete[number] = kind, lacking
                 if kind in self._helpers:
-                    raise _Missing
-        except _Missing:
+                    raise Missing(Loss.OPAQUE)
+        except Missing:
             del self._made[number]
             raise
         if not is_there and issubclass(kind, torch.optim.Optimizer):
@@ -383,8 +475,9 @@ class VariableReader:
         keys, values = parts.get(kinds.SLOTS, ((), ()))
         if not (name in (_METHOD, _PARTIAL) or (detail and "__closure__" in keys)):
             return None
-        if (slots := self._try(None, self._contents, keys, values, {})) is MISSING:
+        if (found := self._try(None, self.values, values, nothing)) is MISSING:
             return None
+        slots = dict(zip(keys, found, strict=True))
         if name == _METHOD:
             is_allowed = functions.is_restorable(slots["__func__"])
             return MethodType(slots["__func__"], slots["__self__"]) if is_allowed else None
@@ -395,19 +488,19 @@ class VariableReader:
         return functions.restored(detail, slots) if is_complete else None
 
     def _fill(self, thing: Any, part: str, keys: list[Any] | None, values: list[Any]) -> None:
-        present = kinds.contents(thing, part)
         if part in (ITEMS, SEQUENCE):
-            kinds.replace(thing, part, self._contents(keys, values, present))
+            kinds.replace(thing, *self._contents(keys, values, thing, part))
             return
         assert keys is not None
+        present = kinds.contents(thing, part)
         for key, value in zip(keys, values, strict=True):
             try:
                 kinds.update(thing, part, {key: self._value(value, present.get(key, MISSING))})
-            except _Missing as missing:
-                if missing.is_loss:
-                    self.lost.append(self._path)
+            except Missing as missing:
+                self._note_loss(self._path, missing.loss)
 
-    def _class_named(self, module: str, name: str) -> type:
+    def class_named(self, module: str, name: str) -> type:
+        """Returns a class whose instances a saved state may create."""
         if (module, name) == class_name(CellType()):
             return CellType
         kind = kinds.find_loaded(module, name)
@@ -416,12 +509,12 @@ class VariableReader:
             kind = next((each for each in known if (each.__module__, each.__qualname__) == (module, name)), None)
         if not isinstance(kind, type):
             # A function that the loop has made, such as a key for sorting, is seldom needed again.
-            raise _Missing(is_loss=not name.endswith("<lambda>") and module != "builtins")
+            raise Missing(Loss.NONE if name.endswith("<lambda>") or module == "builtins" else Loss.OPAQUE)
         is_data = issubclass(kind, kinds.CONTAINERS + kinds.NAMESPACES) or dataclasses.is_dataclass(kind)
         is_data |= module.startswith("torch.distributions.")
         if not (is_data or is_users_class(kind) or issubclass(kind, kinds.TRAINING_CLASSES) or self._has_one(kind)):
             if not self._is_helper(kind):
-                raise _Missing(is_loss=kind not in kinds.LEADING_ON)
+                raise Missing(Loss.NONE if kind in kinds.LEADING_ON else Loss.OPAQUE)
             self._helpers.add(kind)
         return kind
 
@@ -439,13 +532,13 @@ class VariableReader:
         found = (thing for _, thing in self._baseline.things(kind) if type(thing) is kind)
         return kind not in kinds.LEADING_ON and any(kinds.kind_of(thing) is Kind.OPEN for thing in found)
 
-    def _empty(self, kind: type, detail: Any) -> Any:
+    def empty(self, kind: type, detail: Any) -> Any:
         """Creates an empty instance of ``kind`` without running any of the class's own code."""
         plain: Any = next(base for base in (*_CONSTRUCTED, object) if issubclass(kind, base))
         try:
             thing = plain.__new__(kind)
         except TypeError:  # a class in C that needs arguments
-            raise _Missing from None
+            raise Missing(Loss.OPAQUE) from None
         if plain is deque:
             deque.__init__(thing, (), detail)
         elif plain is defaultdict:
@@ -467,11 +560,13 @@ class VariableReader:
         if word == "generator":
             name, state, place = details
             if present is MISSING or class_name(present) != tuple(name):
-                present = _kept(GENERATORS[name[0]](state, place) if name[0] in GENERATORS else MISSING, is_loss=True)
+                present = _kept(GENERATORS[name[0]](state, place) if name[0] in GENERATORS else MISSING)
             set_state(present, state)
             return present
+        if word == "objects":
+            return self._array_of_objects(present if in_place else MISSING, *details)
         number, kind, dtype, shape = details
-        values = self._saved["tensors"][number].cpu().numpy().view(dtype).reshape(shape)
+        values = self._saved["tensors"][number].cpu().numpy().view(descr_to_dtype(dtype)).reshape(shape)
         if kind == "bytearray" or len(kind) == 1:
             made: Any = bytearray(values) if kind == "bytearray" else array.array(kind, values.tobytes())
             if type(present) is not type(made):
@@ -483,6 +578,15 @@ class VariableReader:
         if in_place and present.flags.writeable:
             present[...] = values
         return present if in_place or np.array_equal(present, values) else values.copy()
+
+    def _array_of_objects(self, present: Any, shape: tuple[int, ...], column: Any) -> Any:
+        is_there = isinstance(present, np.ndarray) and (present.shape, present.dtype.kind) == (tuple(shape), "O")
+        found = self._series([column], present.flat.__getitem__ if is_there else nothing)
+        made = np.fromiter(found, object, len(found)).reshape(shape)
+        if not is_there or not present.flags.writeable:
+            return made
+        present[...] = made
+        return present
 
     def _tensor(self, present: Any, *details: Any, in_place: bool) -> Any:
         number, kind, place, is_trained, gradient, strides, sharded_as = details
@@ -508,8 +612,8 @@ class VariableReader:
                 made = made.permute(order).contiguous().permute([order.index(at) for at in range(made.dim())])
             made.copy_(values)
             if sharded_as is not None:
-                like = self._old(sharded_as) if sharded_as else _kept(present, is_loss=True)
-                made = from_builtin(made, like) if can_take(like, made) else _kept(MISSING, is_loss=True)
+                like = self._old(sharded_as) if sharded_as else _kept(present)
+                made = from_builtin(made, like) if can_take(like, made) else _kept(MISSING)
             present = nn.Parameter(made, requires_grad=False) if kind == "parameter" else made
         if present.is_leaf and (is_trained or isinstance(present, nn.Parameter)):
             present.requires_grad_(is_trained)
@@ -520,11 +624,12 @@ class VariableReader:
 
 _CONSTRUCTED = (OrderedDict, defaultdict, deque, dict, list, set, SimpleNamespace, CellType)
 _METHOD, _PARTIAL = ("builtins", "method"), ("functools", "partial")
+_RECORDS = {(kind.__module__, kind.__qualname__): kind for kind in kinds.RECORDS}
 
 
-def _kept(present: Any, *, is_loss: bool) -> Any:
+def _kept(present: Any, loss: Loss = Loss.UNCLEAR) -> Any:
     if present is MISSING:
-        raise _Missing(is_loss=is_loss)
+        raise Missing(loss)
     return present
 
 
@@ -533,6 +638,11 @@ def _is_placeholder(value: Any) -> bool:
     return value is MISSING or type(value) in SCALARS or (type(value) in kinds.CONTAINERS and not value)
 
 
-def _member(module: str, kind: str, name: str) -> Any:
-    found = kinds.find_loaded(module, kind)
-    return _kept(found.__members__.get(name, MISSING) if isinstance(found, enum.EnumType) else MISSING, is_loss=True)
+def _atom(name: str, plain: Any) -> Any:
+    if name == "enum":
+        kind = kinds.find_loaded(*plain[:2])
+        return _kept(kind.__members__.get(plain[2], MISSING) if isinstance(kind, enum.EnumType) else MISSING)
+    if name == "sentinel":
+        found = kinds.find_loaded(*plain)
+        return _kept(found if type(found) in kinds.SENTINELS else MISSING)
+    return ATOMS[name][2](plain)

@@ -1,4 +1,4 @@
-"""Saves and restores the script's variables for one run, and warns about variables that can't be saved."""
+"""Saves and restores the script's variables for one run, and reports those that can't be saved."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ from typing import Any, Protocol
 import torch
 
 from seamark._base.aborts import RunRefused
+from seamark._base.ladder import Obstacle, Rung
 from seamark._base.user_code import is_users_class
-from seamark._state.known_losses import note_lost
+from seamark._state.known_losses import note_lost, note_obstacle
 from seamark._state.random_numbers import is_generator, set_state
 from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import first_use, input_files, kinds, leave_out
-from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
+from seamark._state.variables.baseline import MISSING, Baseline, Node, Path, shown
 from seamark._state.variables.clocks import ClockReadings
 from seamark._state.variables.constants import constants_at
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
+from seamark._state.variables.losses import Loss, is_scripts_own
 from seamark._state.variables.reader import VariableReader
-from seamark._state.variables.too_large import TooLargeValues
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.data_loader import watcher_of
 from seamark._torch.tensors import has_memory, is_sharded, local
@@ -36,7 +37,7 @@ from seamark._worker.errors.suspects import SUSPECTS
 
 GATHERED_BYTES = 16 << 20
 """The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""
-CURE = "If the result depends on that, keep it in tensors, arrays or small containers of plain data"
+CURE = "If the result depends on that, keep it in tensors, arrays or containers of plain data"
 UNCOUNTED = "only the items that the script takes with next(), islice() or a for statement are counted"
 
 
@@ -68,7 +69,6 @@ class Variables:
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
-        has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
         restored_names: the variables, attributes and items that the latest `load` has restored.
         in_loops: returns the ids of the iterators whose items the running loops are taking.
         keeps_constants: whether the script may have been edited, so that its constants are not restored.
@@ -85,8 +85,6 @@ class Variables:
         self.kept_constants: dict[tuple[str, Any, Any], None] = {}
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
-        self._left: dict[Path, tuple[str, object]] = {}
-        self._too_large = TooLargeValues(baseline)
         self._named: set[str] = set()
         self._lost: list[str] = []
         self._passes: set[int] = set()
@@ -96,7 +94,6 @@ class Variables:
         self._files: dict[Node, int | None] = {}
         """The baseline's input files, with their first positions."""
         self._simulators: tuple[str, ...] = ()
-        self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """The numeric values at the start of the loop in the original process, keyed by path and part."""
 
@@ -128,13 +125,9 @@ class Variables:
             )
             SUSPECTS.add_possible(names, "the state of this environment is not saved")
             self._simulators = names
-        if left_out := self.baseline.left_out:
-            limits = f"only {MOST_OBJECTS} objects are inspected, up to {DEEPEST} references away from a variable"
-            SUSPECTS.add_possible((shown(path[:3]) for path in left_out), f"changes may be missed: {limits}. {CURE}")
 
     def begin_loop(self) -> None:
-        """Refreshes the weight addresses and forgets omitted values, which the code before a loop recreates."""
-        self._left = {}
+        """Refreshes the weight addresses, because the script may have moved its models."""
         self._find_addresses()
 
     # --- saving --------------------------------------------------------------------------------------------
@@ -143,16 +136,7 @@ class Variables:
         """Returns the snapshot entries for the variables. ``kept`` returns the tensors that other objects save."""
         writer = self._write(WHOLE, kept, looks=True)
         _suspect_inputs(writer.inputs)
-        before, self._left = self._left, writer.left
-        # An object that stays the same is from before the loop, unless the baseline has seen it change.
-        old = {path for path, node in writer.result()["data"] if node[0] == "left"}
-        self._name(
-            {
-                path: why
-                for path, (why, sign) in self._left.items()
-                if path in old or before.get(path, (why, sign))[1] != sign
-            }
-        )
+        self._note_obstacles(writer)
         saved, large, room = writer.result(self._parts_of_optimizers()), {}, GATHERED_BYTES
         leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
         for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
@@ -202,15 +186,21 @@ class Variables:
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
-        others = Others(is_kept, self._parameter_like, position_of)
-        writer = VariableWriter(baseline, others, self._too_large, room, room if self.has_whole_data_sets() else SMALL)
+        taken = functools.cache(lambda: {address for address, _ in addresses()} | self._by_address.keys())
+        shared = functools.cache(lambda: {id(part) for _, part in self._parts_of_optimizers()})
+        others = Others(is_kept, self._parameter_like, position_of, taken, shared)
+        writer = VariableWriter(baseline, others, room)
+        # This comes first, because a variable may refer to the items of a long container.
+        changed = baseline.watches.changed(room.bytes) if looks else baseline.watches.known_changes()
         for scope, variables in baseline.variables().items():
             writer.add_variables(scope, variables)
         for holder in baseline.busy_holders(looks=looks):
             writer.add_holder(holder)
-        changed = baseline.watches.changed(room.bytes) if looks else baseline.watches.known_changes()
         for number, watch in changed.items():
             writer.add_watched(number, watch)
+        for distant in baseline.watches.distant:
+            for number in distant.changed:
+                writer.add_distant(baseline.nodes[number])
         for number in positions.keys() & baseline.nodes.keys():
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
                 writer.add_iterator(baseline.nodes[number].path, positions[number][1])
@@ -319,6 +309,9 @@ class Variables:
         second.seek_files()
         for name in second.missing_files:
             note_lost(f"the position in {name}, which is missing or shorter now")
+        for path, loss in second.lost.items():
+            if loss is Loss.DATA and is_scripts_own(self.baseline, path):
+                note_lost(shown(path))
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         as_made = list(map(shown, second.left_as_made))
         SUSPECTS.add_lost(as_made, first_use.REASON)
@@ -504,12 +497,14 @@ class Variables:
                 condition = f"if the script has used {name} by now, " if self.iterators else ""
                 tell_user(f"{condition}{event}: {cure}")
 
-    def _name(self, losses: Mapping[Path, str]) -> None:
-        new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}
-        self._named |= new.keys()
-        for why in dict.fromkeys(new.values()):
-            names = tuple(name for name in new if new[name] == why)
-            tell_user(f"a failure would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+    def _note_obstacles(self, writer: VariableWriter) -> None:
+        """Reports the script's data that a snapshot lacks, and what it may lack."""
+        for path, what in writer.unsaved_data.items():
+            if is_scripts_own(self.baseline, path):
+                # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
+                note_obstacle(Obstacle(f"{what} in {shown(path)}", Rung.REPLAY, is_certain=False))
+        unread = (shown(self.baseline.nodes[number].path) for number in self.baseline.watches.unread())
+        SUSPECTS.add_possible(unread, "it is so large that not every snapshot reads all of it to find a first change")
 
 
 def _is_other_number(before: float, now: object) -> bool:

@@ -1,35 +1,37 @@
-"""Finds changes in what is too large to be compared item by item: tensors, arrays and long containers.
+"""Finds changes in what is not compared item by item: tensors, arrays, long containers and distant objects.
 
-Each object has a cheap signature (`sign`), and a `digest` of its whole content, which each snapshot reads. Only the
+Each watch has a cheap signature (``sign``), and a ``digest`` of the whole content, which snapshots read. Only the
 digest shows a write to an array, to ``.data``, or to an item of a long list.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
 import operator
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
 from seamark._state.checksums import content_of, hash_bytes
-from seamark._state.encoding import NotCopied, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.random_numbers import is_generator, state_of
-from seamark._state.variables.kinds import members
+from seamark._state.variables import kinds
+from seamark._state.variables.digests import ObjectHasher, Reading, digest_of_array, digest_of_tensor, is_in_file
+from seamark._state.variables.kinds import ITEMS, SCALARS, members
 from seamark._torch.tensors import has_memory, local, version_of
 
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
 """The maximum size and count of CPU tensors and arrays that use their full digest as their signature."""
 LARGE_BYTES = 256 << 20
-"""The size above which a CPU tensor or array is only sampled for its digest, as it may be memory-mapped."""
-MOST_ITEMS = 20_000
-"""The length above which a container is only sampled for its digest."""
+"""The size above which a CPU tensor or array has a `Reading`, and is sampled between its readings."""
+ITEMS_AT_ONCE = 10_000
+"""The number of items that one `ObjectHasher` reads. It remembers all objects that it meets."""
+
+IsSkipped = Callable[[Any], object]
 
 
 class DataWatch:
@@ -39,12 +41,17 @@ class DataWatch:
         thing: what is watched. The script may free it, unless it belongs to a model.
         is_compared: whether the object is small enough to use its full digest as its signature.
         when_freed: called when the object is freed. With None, the watch keeps the object alive.
+        is_skipped: as for `ObjectHasher`, for an array of objects.
     """
 
-    def __init__(self, thing: Any, *, is_compared: bool, when_freed: Callable[[Any], object] | None) -> None:
+    def __init__(
+        self, thing: Any, *, is_compared: bool, when_freed: Callable[[Any], object] | None, is_skipped: IsSkipped
+    ) -> None:
         is_weak = when_freed is not None and isinstance(thing, torch.Tensor | np.ndarray)
         self.get: Callable[[], Any] = weakref.ref(thing, when_freed) if is_weak else lambda: thing
         self._is_compared = is_compared or not isinstance(thing, torch.Tensor | np.ndarray)
+        self._is_skipped = is_skipped
+        self.reading: Reading[int] | None = None
         self.first_sign = self.sign()
         self.first_digest: object = None
         self.has_changed = False
@@ -62,36 +69,77 @@ class DataWatch:
             return None
         if isinstance(thing, torch.Tensor):
             own = local(thing)
-            return content_of(own) if own.is_cuda or own.nbytes <= LARGE_BYTES else digest_of_batch(own)
+            if own.is_cuda or own.nbytes <= LARGE_BYTES:
+                return content_of(own)
+            return digest_of_batch(own), self._read(lambda: 0 if is_in_file(own.data_ptr()) else digest_of_tensor(own))
         if not isinstance(thing, np.ndarray):
             return state_of(thing) if is_generator(type(thing)) else hash_bytes(thing)
+        if thing.dtype.hasobject:
+            return self._read(lambda: _digest_of_items(thing.flat, self._is_skipped))
         if thing.nbytes <= LARGE_BYTES:
-            return hash_bytes(np.ascontiguousarray(thing).reshape(-1).view(np.uint8))
-        # Hash one element of every 4 KiB: enough to notice a new row in a replay buffer.
-        is_read = thing.flags.writeable and thing.flags.c_contiguous
-        return hash_bytes(thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes()) if is_read else 0
+            return digest_of_array(thing)
+        if not thing.flags.writeable:
+            return 0
+        # One element of every 4 KiB is enough to notice a new row in a replay buffer.
+        sample = thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes() if thing.flags.c_contiguous else b""
+        return hash_bytes(sample), self._read(lambda: 0 if is_in_file(thing.ctypes.data) else digest_of_array(thing))
+
+    def _read(self, read: Callable[[], int]) -> int:
+        self.reading = self.reading or Reading()
+        return self.reading.result(read)
 
 
 def is_small(thing: Any) -> bool:
     """Whether ``thing`` is a CPU tensor or array small enough to use its full digest as its signature."""
     if isinstance(thing, torch.Tensor):
         return bool(thing.is_cpu and local(thing).nbytes <= SMALL_BYTES)
-    return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES
+    return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES and not thing.dtype.hasobject
 
 
-class LongWatch:
-    """Detects changes in one part of a long container without inspecting every item.
+class OpaqueWatch:
+    """Detects that an object which no snapshot can hold has changed. See ``kinds.sign_of_opaque``."""
 
-    Attributes:
-        first: the container's initial items.
-    """
+    reading = None
 
-    def __init__(self, thing: Any, part: str) -> None:
-        self._thing, self.part, self.first = thing, part, list(members(thing, part))
+    def __init__(self, thing: Any) -> None:
+        self._thing = thing
         self.first_sign = self.sign()
         self.first_digest: object = None
         self.has_changed = False
-        self._order: tuple[object, torch.Tensor | None] = None, None
+
+    def get(self) -> Any:
+        """The object."""
+        return self._thing
+
+    def sign(self) -> object:
+        """Returns a signature of the object's state."""
+        return kinds.sign_of_opaque(self._thing)
+
+    def digest(self) -> object:
+        """Returns None, because the signature is all that can be read."""
+        return None
+
+
+class LongWatch:
+    """Detects changes in one part of a long container, and in its items.
+
+    Attributes:
+        first: the container's initial items.
+        has_first_items: whether these still have their initial contents, whether or not the container has them.
+    """
+
+    def __init__(self, thing: Any, part: str, is_skipped: IsSkipped) -> None:
+        self._thing, self.part, self.first = thing, part, list(members(thing, part))
+        self._first_keys = self._keys()
+        self._is_skipped = is_skipped
+        self.reading = Reading[int]()
+        self.first_sign = self.sign()
+        self.first_digest: object = None
+        self.has_changed = False
+        self.has_first_items = True
+        self._are_constant: bool | None = None
+        self._sorted_ids: tuple[Any, Any] | None = None
+        self._order: tuple[list[Any], torch.Tensor | None] = [], None
 
     def get(self) -> Any:
         """The container."""
@@ -104,48 +152,129 @@ class LongWatch:
         return len(items), list(map(id, some))  # type: ignore[arg-type]
 
     def digest(self) -> object:
-        """Returns whether the container still holds its initial items, and a checksum of those items."""
-        items = list(members(self._thing, self.part))
-        is_same = len(items) == len(self.first) and all(map(operator.is_, items, self.first))
-        return is_same, self._digest_of_first()
+        """Returns whether the container still holds its initial items."""
+        return _are_same(members(self._thing, self.part), self.first) and _are_same(self._keys(), self._first_keys)
 
-    def _digest_of_first(self) -> int:
-        if len(self.first) <= MOST_ITEMS:
-            with contextlib.suppress(NotCopied, ValueError, RecursionError):
-                return hash_bytes(to_bytes(self.first, 16 << 20))
-        return digest_of_batch(self.first)
+    def read_items(self) -> None:
+        """Looks for changes inside of the initial items."""
+        if self._are_constant is None:
+            self._are_constant = _are_constant(self.first)
+        if self._are_constant or not self.has_first_items:
+            return
+        if self.reading.result(lambda: _digest_of_items(self.first, self._is_skipped)) != self.reading.first:
+            self.has_first_items = False
+            self.has_changed = True
+
+    def indices_of(self, ids: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        """Returns the index in `first` of the object with each of these ids, or -1."""
+        if self._sorted_ids is None:
+            self._sorted_ids = np.unique(np.fromiter(map(id, self.first), np.int64), return_index=True)
+        known, indices = self._sorted_ids
+        places = np.searchsorted(known, ids).clip(max=len(known) - 1)
+        return np.where(known[places] == ids, indices[places], -1)
 
     def order(self) -> torch.Tensor | None:
         """Returns each item's original index if the container is a list that was only shuffled, and otherwise None."""
-        if type(self._thing) is list and self._order[0] != (sign := self.sign()):
-            is_shuffled = len(self._thing) == len(self.first) and not all(map(operator.is_, self._thing, self.first))
-            places = dict(zip(map(id, self.first), itertools.count())) if is_shuffled else {}
-            order = list(map(places.get, map(id, self._thing))) if is_shuffled else [None]
-            self._order = sign, None if None in order else torch.tensor(order, dtype=torch.int32, device="cpu")
+        if type(self._thing) is not list or len(self._thing) != len(self.first) or not self.has_first_items:
+            return None
+        if not _are_same(self._thing, self._order[0]):
+            indices = self.indices_of(np.fromiter(map(id, self._thing), np.int64))
+            self._order = self._thing.copy(), torch.from_numpy(indices.astype(np.int32)) if indices.min() >= 0 else None
         return self._order[1]
 
+    def _keys(self) -> list[Any]:
+        return kinds.keys_of(self._thing) if self.part == ITEMS else []
 
-Watch = DataWatch | LongWatch
+
+def _are_same(items: Any, first: list[Any]) -> bool:
+    return len(items) == len(first) and all(map(operator.is_, items, first))
+
+
+def _are_constant(items: list[Any]) -> bool:
+    """Whether ``items`` are scalars or tuples of scalars, such as paths with their labels."""
+    classes = set(map(type, items))
+    if classes == {tuple}:
+        classes = set(map(type, itertools.chain.from_iterable(items)))
+    return classes <= SCALARS
+
+
+def _digest_of_items(items: Iterable[Any], is_skipped: IsSkipped) -> int:
+    batches = itertools.batched(items, ITEMS_AT_ONCE)
+    return hash(tuple(ObjectHasher(is_skipped).digest(batch) for batch in batches))
+
+
+class DistantWatch:
+    """Detects changes in the objects at which a baseline's walk has stopped, and in all that they contain.
+
+    Attributes:
+        things: these objects, by their ids.
+        changed: the ids of those that have changed.
+    """
+
+    def __init__(self, things: Mapping[int, Any], is_skipped: IsSkipped) -> None:
+        self.things = dict(things)
+        self.changed: dict[int, None] = {}
+        self.reading = Reading[dict[int, int]]()
+        self._is_skipped = is_skipped
+
+    def read(self) -> None:
+        """Looks for further changes."""
+        found = self.reading.result(self._digests)
+        first = self.reading.first or {}
+        self.changed |= {key: None for key, digest in found.items() if key in self.things and digest != first[key]}
+
+    def _digests(self) -> dict[int, int]:
+        # With a hasher for each, what they have in common would be read many times.
+        hasher = ObjectHasher(self._is_skipped)
+        return {
+            key: hasher.digest([kinds.contents(thing, part) for part in kinds.container_kinds(type(thing))])
+            for key, thing in self.things.items()
+        }
+
+
+Watch = DataWatch | LongWatch | OpaqueWatch
 
 
 class Watches:
-    """The watches of one baseline, keyed by object id. Once an object has changed, it always counts as changed."""
+    """The watches of one baseline. Once an object has changed, it always counts as changed.
+
+    Attributes:
+        all: the watches of single objects, by their ids.
+        distant: those of the objects at which the walk has stopped.
+    """
 
     def __init__(self) -> None:
         self.all: dict[int, Watch] = {}
+        self.distant: list[DistantWatch] = []
 
     def drop(self, ids: Iterable[int]) -> None:
         """Stops watching the objects with these ids, because they are saved elsewhere."""
         for number in ids:
             self.all.pop(number, None)
+            for watch in self.distant:
+                watch.things.pop(number, None)
+
+    def note_change(self, number: int) -> None:
+        """Makes the object with this id count as changed, because a restore has written to it."""
+        if number in self.all:
+            self.all[number].has_changed = True
+        for watch in self.distant:
+            if number in watch.things:
+                watch.changed[number] = None
 
     def read_digests(self, largest: float = math.inf) -> None:
         """Compares the digests of unchanged objects of up to ``largest`` bytes. A first digest is only recorded."""
         for watch in self.all.values():
-            size = thing.nbytes if isinstance(thing := watch.get(), torch.Tensor | np.ndarray) else math.inf
-            if not watch.has_changed and size <= largest and (digest := watch.digest()) is not None:
+            if _size_of(watch.get()) > largest:
+                continue
+            if isinstance(watch, LongWatch):
+                watch.read_items()
+                watch.has_changed = watch.has_changed or not watch.digest()
+            elif not watch.has_changed and (digest := watch.digest()) is not None:
                 watch.first_digest = digest if watch.first_digest is None else watch.first_digest
                 watch.has_changed = digest != watch.first_digest
+        for distant in self.distant if largest == math.inf else ():
+            distant.read()
 
     def changed(self, largest: float) -> dict[int, Watch]:
         """Checks for changes and returns all changed watches. Above ``largest`` bytes, only signatures are checked."""
@@ -158,3 +287,13 @@ class Watches:
     def known_changes(self) -> dict[int, Watch]:
         """Returns the watches of live objects that are already known to have changed, without checking again."""
         return {number: watch for number, watch in self.all.items() if watch.has_changed and watch.get() is not None}
+
+    def unread(self) -> list[int]:
+        """Returns the ids of the objects that count as unchanged, although the latest snapshot has not read them."""
+        slow = ((number, watch.reading) for number, watch in self.all.items() if not watch.has_changed)
+        return [number for number, reading in slow if reading and reading.is_behind]
+
+
+def _size_of(thing: Any) -> float:
+    is_flat = isinstance(thing, torch.Tensor) or (isinstance(thing, np.ndarray) and not thing.dtype.hasobject)
+    return thing.nbytes if is_flat and kinds.kind_of(thing) is kinds.Kind.DATA else math.inf

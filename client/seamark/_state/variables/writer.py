@@ -3,15 +3,17 @@
 This is a stored format. A *value* is a scalar, or a tuple that begins with one of these words:
 
 =======  ============================  ======================================================================
-atom     name, plain data              one of ``kinds.ATOMS``, or a member of an enum
+atom     name, plain data              one of ``kinds.ATOMS``, a member of an enum, or a sentinel
 old      path                          an object of the baseline
 new      number                        an entry of "nodes", which several values may share
-left     size                          stays as the new process has it. With None, nothing is lost by that
+left     size, perhaps True            stays as the new process has it. With None, nothing is lost by that. True marks
+                                       data, as opposed to an object of a library
 =======  ============================  ======================================================================
 
 A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "file", "memmap",
-"no_grad", "subclass", "table" or "object"; the methods of `VariableWriter` and ``input_files`` show the rest. The
-result has these keys:
+"no_grad", "subclass", "table", "objects" or "object"; the methods of `VariableWriter` and ``input_files`` show the
+rest. ``packing`` has further nodes: in the place of the keys or values of a long container stands a list of one column.
+The result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -32,10 +34,12 @@ from __future__ import annotations
 
 import array
 import enum
+import math
 import mmap
 import types
+import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,15 +47,16 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from seamark._base.free_memory import free_bytes, total_bytes
 from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import functions, input_files, kinds, tables
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Path
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
-from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind, class_name
 from seamark._state.variables.leave_out import left_out
-from seamark._state.variables.too_large import TooLargeValues
-from seamark._state.variables.watches import LongWatch, Watch
+from seamark._state.variables.packing import Packer
+from seamark._state.variables.watches import LongWatch, OpaqueWatch, Watch
 from seamark._torch import data_loader, gpu
 from seamark._torch.modules import INTERNALS, has_reducer
 from seamark._torch.tensors import has_memory, is_sharded, local
@@ -67,9 +72,13 @@ class Budget(NamedTuple):
     bytes: float
 
 
-WHOLE = Budget(100_000, float("inf"))
+WHOLE = Budget(math.inf, math.inf)
 SMALL = Budget(2_000, 1 << 20)
-"""The budget for dataset caches, and for the start-of-epoch state that every snapshot of the epoch contains."""
+"""The budget for the start-of-epoch state, which is taken in each epoch and is a part of each of its snapshots."""
+RESERVE = 0.1
+"""The share of the memory that the copies for a snapshot must leave free."""
+UNCHECKED_BYTES = 8 << 20
+"""The size of the copies that are made between two looks at the free memory."""
 
 
 class Others(NamedTuple):
@@ -79,11 +88,15 @@ class Others(NamedTuple):
         is_kept: returns whether a tensor is saved elsewhere in the snapshot.
         parameter_like: returns the parameter or buffer whose memory a tensor is, or else one with the same sharding.
         position_of: returns what an iterator was made from and its position; None if these are not known.
+        addresses: returns the addresses of all tensors for which the first two callbacks may say so.
+        shared: returns the ids of the objects in the optimizers' states.
     """
 
     is_kept: Callable[[torch.Tensor], bool]
     parameter_like: Callable[[torch.Tensor], torch.Tensor | None]
     position_of: Callable[[Any], tuple[Any, Any] | None]
+    addresses: Callable[[], Collection[int]] = tuple
+    shared: Callable[[], Collection[int]] = tuple
 
 
 class _TooLarge(Exception):
@@ -94,26 +107,31 @@ class VariableWriter:
     """Serializes the script's changed variables for one snapshot.
 
     Attributes:
-        left: maps the path of each incompletely saved value to the reason and a signature for detecting changes.
+        nodes: the nodes so far.
+        unsaved_data: maps the path of each value that is too large, or is a container of the baseline with an
+            object that can't be saved, to a noun phrase for what is missing.
         sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
         inputs: the paths of variables that refer to a queue, a pipe or an input file whose position is not saved.
     """
 
-    def __init__(
-        self, baseline: Baseline, others: Others, too_large: TooLargeValues, room: Budget, of_data_sets: Budget
-    ) -> None:
-        self._baseline, self._others, self._room, self._of_data_sets = baseline, others, room, of_data_sets
-        self._too_large = too_large
+    def __init__(self, baseline: Baseline, others: Others, room: Budget = WHOLE) -> None:
+        self._baseline, self._others, self._room = baseline, others, room
+        self._packer = Packer(weakref.proxy(self), baseline)
         self._changes: list[tuple[Any, ...]] = []
         self._data: list[tuple[Path, Any]] = []
-        self._nodes: list[Any] = []
+        self.nodes: list[Any] = []
         self._tensors: list[torch.Tensor] = []
         self._written: dict[int, tuple[int, Any]] = {}
         """Maps an object's id to its node number and the object, which is kept alive so that its id is not reused."""
         self._left_out = left_out()
         self._path: Path = ()
         self._values = self._bytes = 0.0
-        self.left: dict[Path, tuple[str, object]] = {}
+        self._unchecked_bytes = 0
+        self._is_in_data_set = False
+        self._takes_tensors = True
+        self._unsaved = ""
+        """What the value that is being written lacks."""
+        self.unsaved_data: dict[Path, str] = {}
         self.sizes: dict[Path, tuple[int, Any]] = {}
         self.inputs: list[Path] = []
 
@@ -123,7 +141,7 @@ class VariableWriter:
         saved: dict[str, Any] = {
             "changes": self._changes,
             "data": self._data,
-            "nodes": self._nodes,
+            "nodes": self.nodes,
             "tensors": dict(enumerate(self._tensors)),
         } | ({"shared": shared} if shared else {})
         return self._left_out.removed_from(saved | {"left_out": self._left_out.used}) if self._left_out.names else saved
@@ -131,11 +149,12 @@ class VariableWriter:
     def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
         """Adds the changed variables of ``scope``, or all of them if the scope is not in the baseline."""
         root = self._baseline.roots.get(scope)
+        self._is_in_data_set = False
         if names := self._wanted((scope, ATTRIBUTES), root.changed_keys(variables) if root else list(variables)):
             # A new variable with a function is from an import in the loop, which runs again.
             lost = [name for name in names if root and name in root.first and self._is_lost_function(variables[name])]
             changed = {name: variables[name] for name in names}
-            values = self._changed_values(self._room, (scope, ATTRIBUTES), changed, lost, root.first if root else {})
+            values = self._changed_values((scope, ATTRIBUTES), changed, lost, root.first if root else {})
             self._changes.append(((scope,), ATTRIBUTES, names, values, []))
 
     def add_holder(self, holder: Contents) -> None:
@@ -143,23 +162,23 @@ class VariableWriter:
         node, part, thing = holder.node, holder.part, holder.node.get()
         if self._left_out.covers_path(node.path) or has_its_first_hooks(holder):
             return
-        room = self._of_data_sets if node.is_data_set else self._room
+        self._is_in_data_set = node.is_data_set
         if part in (ITEMS, SEQUENCE) and kinds.length(thing, part) > max(LONG, len(holder.first)):
-            self._add_whole(node.path, thing, part, room)
+            self._add_whole(node.path, thing, part)
             return
         now = kinds.contents(thing, part)
         keys, removed = holder.changed_keys(now), holder.removed_keys(now)
         if tables.STORAGE in keys and tables.is_table(thing):
-            self._data.append((node.path, self._within(room, node.path, self._node_of_table, thing)))
+            self._data.append((node.path, self._within(node.path, self._node_of_table, thing)))
         elif part == SEQUENCE or not set(map(type, (*keys, *removed))) <= {str, int}:
             if keys or removed:
-                self._add_whole(node.path, thing, part, room)
+                self._add_whole(node.path, thing, part)
         elif (keys := self._wanted((*node.path, part), keys)) or removed:
             lost = [key for key in keys if self._is_lost_function(now[key])]
             if lost and part == ATTRIBUTES and not is_users_class(type(thing)):
                 # A library sets such a function at its first use, and must not take that for done in a new process.
                 lost += [key for key in keys if holder.first_value(key) is None]
-            values = self._changed_values(room, (*node.path, part), {key: now[key] for key in keys}, lost, holder.first)
+            values = self._changed_values((*node.path, part), {key: now[key] for key in keys}, lost, holder.first)
             self._changes.append((node.path, part, keys, values, removed))
 
     def add_watched(self, number: int, watch: Watch) -> None:
@@ -167,13 +186,40 @@ class VariableWriter:
         node, thing = self._baseline.nodes[number], watch.get()
         if self._left_out.covers_path(node.path):
             return
-        room = self._of_data_sets if node.is_data_set and isinstance(watch, LongWatch) else self._room
-        if not isinstance(watch, LongWatch):
-            self._data.append((node.path, self._within(room, node.path, self._node_of_data, thing)))
+        self._is_in_data_set = node.is_data_set
+        if isinstance(watch, OpaqueWatch):
+            self._data.append((node.path, self._within(node.path, self._left, thing)))
+        elif not isinstance(watch, LongWatch):
+            self._data.append((node.path, self._within(node.path, self._node_of_data, thing)))
         elif (order := watch.order()) is not None:
             self._data.append((node.path, ("order", self._number_of(order, is_counted=False))))
         else:
-            self._add_whole(node.path, thing, watch.part, room)
+            self._add_whole(node.path, thing, watch.part)
+
+    def add_distant(self, node: Node) -> None:
+        """Adds all contents of an object at which the baseline's walk has stopped, and which has changed."""
+        if self._left_out.covers_path(node.path):
+            return
+        self._is_in_data_set = node.is_data_set
+        # A copy can't stand in for a library's view of the weights or the gradients.
+        self._takes_tensors = node.room is None
+        thing = node.get()
+        for part in kinds.container_kinds(type(thing)):
+            if not kinds.can_change(type(thing), part):
+                self._add_immutable(node.path, thing, part)
+            elif part in (ITEMS, SEQUENCE):
+                self._add_whole(node.path, thing, part)
+            else:
+                now = kinds.contents(thing, part)
+                keys = [key for key in now if key not in self._baseline.ignored_keys(thing)]
+                values = [self._within((*node.path, part, key), self.value, now[key]) for key in keys]
+                self._changes.append((node.path, part, keys, values, []))
+        self._takes_tensors = True
+
+    def _add_immutable(self, path: Path, thing: Any, part: str) -> None:
+        """Adds a tuple or the like whose members have changed. The reader fills these in place."""
+        found = self._within(path, lambda whole: [self.value(each) for each in kinds.members(whole, part)], thing)
+        self._data.append((path, ("members", part, found) if type(found) is list else found))
 
     def add_iterator(self, path: Path, position: Any) -> None:
         """Adds an iterator of the baseline."""
@@ -193,7 +239,7 @@ class VariableWriter:
         return [key for key in keys if not self._left_out.covers_path((*place, key))] if self._left_out.names else keys
 
     def _changed_values(
-        self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any], first: Mapping[Any, Any]
+        self, place: Path, changed: Mapping[Any, Any], lost: list[Any], first: Mapping[Any, Any]
     ) -> list[Any]:
         """Serializes the values in ``changed``, which replace those of the baseline in ``first``.
 
@@ -206,7 +252,7 @@ class VariableWriter:
             elif (handles := handles_in(thing)) and not self._baseline.node_of(thing):
                 values.append(("left", 0) if any(map(self._is_of_saved_hook, handles)) else NOT_NEEDED)
             else:
-                values.append(("left", 0) if key in lost else self._within(room, (*place, key), self.value, thing))
+                values.append(("left", 0) if key in lost else self._within((*place, key), self.value, thing))
         return values
 
     def _is_of_saved_hook(self, handle: RemovableHandle) -> bool:
@@ -226,36 +272,40 @@ class VariableWriter:
             is_of_library = is_function and "<locals>" not in thing.__code__.co_qualname
         return is_of_library and not self._baseline.node_of(thing)
 
-    def _add_whole(self, path: Path, thing: Any, part: str, room: Budget) -> None:
-        found = self._within(room, path, lambda whole: self._part(whole, part), thing)
+    def _add_whole(self, path: Path, thing: Any, part: str) -> None:
+        found = self._within(path, lambda whole: self._part(whole, part), thing)
+        if self._unsaved:
+            self.unsaved_data[path] = self._unsaved
         if found[0] == "left":
             self._data.append((path, found))
         else:
             self._changes.append((path, part, *found, None))
 
-    def _within(self, room: Budget, path: Path, write: Callable[[Any], Any], thing: Any) -> Any:
+    def _within(self, path: Path, write: Callable[[Any], Any], thing: Any) -> Any:
+        """Serializes the value of one variable or attribute with ``write``, or leaves all of it out."""
         if type(thing) in SCALARS:
             return thing
-        self._path, (self._values, self._bytes), nodes, tensors = path, room, len(self._nodes), len(self._tensors)
-        # A path stands for a variable's value, and also for the contents of the object that it had in the baseline.
-        key = path, room, write == self.value
-        if self._too_large.skips(key, thing):
-            return self._left(thing, "is too large")
+        self._path = path
+        self._values, self._bytes = self._room
+        self._unsaved = ""
+        nodes, tensors = len(self.nodes), len(self._tensors)
         try:
             written = write(thing)
-        except (_TooLarge, RecursionError):
-            self._too_large.note(key, thing)
-            del self._nodes[nodes:], self._tensors[tensors:]
-            self._written = {number: entry for number, entry in self._written.items() if entry[0] < nodes}
-            return self._left(thing, "is too large")
+        except (_TooLarge, RecursionError) as error:
+            if len(self.nodes) > nodes:
+                self._written = {number: entry for number, entry in self._written.items() if entry[0] < nodes}
+                self._packer.forget(nodes)
+            del self.nodes[nodes:], self._tensors[tensors:]
+            self._unsaved = "the deeply nested data" if isinstance(error, RecursionError) else "the large data"
+            self.unsaved_data[path] = self._unsaved
+            return "left", 0, True
         if len(self._tensors) > tensors:
             self.sizes[path] = sum(tensor.nbytes for tensor in self._tensors[tensors:]), thing
         return written
 
-    def _left(self, thing: Any, why: str) -> tuple[str, int]:
-        size = len(thing) if type(thing) in kinds.CONTAINERS else 0
-        self.left[self._path] = why, (id(thing), size)
-        return "left", size
+    def _left(self, thing: Any) -> tuple[Any, ...]:
+        self._unsaved = f"the {type(thing).__name__}"
+        return ("left", 0, True) if kinds.is_unreadable_data(thing) else ("left", 0)
 
     # --- values --------------------------------------------------------------------------------------------
 
@@ -263,55 +313,74 @@ class VariableWriter:
         """Serializes ``thing`` to a *value* of the format described in the module docstring."""
         if type(thing) in SCALARS:
             return thing
-        self._use(1)
+        self.use(1)
         if id(thing) in self._written:
             return "new", self._written[id(thing)][0]
         if (kind := kinds.kind_of(thing)) is Kind.ATOM:
             return _atom(thing)
         if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
             return "old", old.path
-        if kind is Kind.OF_PROCESS and not self._baseline.is_closed(thing) and (node := _node_of_input(thing)):
-            self._written[id(thing)] = len(self._nodes), thing
-            self._nodes.append(node)
-            return "new", len(self._nodes) - 1
+        if node := self._packer.member(thing) or self._node_of_input(thing, kind):
+            self._written[id(thing)] = len(self.nodes), thing
+            self.nodes.append(node)
+            return "new", len(self.nodes) - 1
+        if type(thing) in kinds.SENTINELS and kinds.find_loaded(thing.__module__, thing.__name__) is thing:
+            return "atom", "sentinel", (thing.__module__, thing.__name__)
+        if kind is Kind.OF_PROCESS and kinds.is_unreadable_data(thing):
+            return self._left(thing)
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)
         if is_of_process or self._baseline.is_closed(thing):
-            # A data set has a smaller budget. What it reads is a part of its loader's position.
-            if self._bytes == WHOLE.bytes and kinds.is_input(thing):
+            # What a data set reads is a part of its loader's position.
+            if not self._is_in_data_set and kinds.is_input(thing):
                 self.inputs.append(self._path)
             return NOT_NEEDED
         if (watcher := data_loader.watcher_of(thing)) and watcher.is_in_snapshots:
             return NOT_NEEDED
         position = self._others.position_of(thing) if kind is Kind.ITERATOR else None
         is_subclass = kind is Kind.CLOSED and _is_plain_subclass(thing)
-        if (kind is Kind.CLOSED and not is_subclass) or (kind is Kind.ITERATOR and position is None):
-            return self._left(thing, f"has a {type(thing).__name__}, whose state can't be read")
-        number = len(self._nodes)
+        if kind is Kind.CLOSED and not is_subclass:
+            return self._left(thing)
+        if kind is Kind.ITERATOR and position is None:
+            return "left", 0
+        number = len(self.nodes)
         self._written[id(thing)] = number, thing
-        self._nodes.append(None)
+        self.nodes.append(None)
         if position:
-            self._nodes[number] = "iterator", self.value(position[0]), position[1]
+            self.nodes[number] = "iterator", self.value(position[0]), position[1]
         elif is_subclass:
             plain = self.value(torch.Tensor.as_subclass(thing, torch.Tensor).detach())
-            self._nodes[number] = "subclass", plain, class_name(thing), self.value(dict(vars(thing)))
+            self.nodes[number] = "subclass", plain, class_name(thing), self.value(dict(vars(thing)))
         elif tables.is_table(thing):
-            self._nodes[number] = self._node_of_table(thing)
+            self.nodes[number] = self._node_of_table(thing)
         elif inner:
-            self._nodes[number] = "no_grad", self.value(inner)
+            self.nodes[number] = "no_grad", self.value(inner)
         else:
-            self._nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
+            self.nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
         return "new", number
+
+    def _node_of_input(self, thing: Any, kind: Kind) -> tuple[Any, ...] | None:
+        if kind is not Kind.OF_PROCESS or self._baseline.is_closed(thing):
+            return None
+        if issubclass(type(thing), np.memmap):
+            return input_files.packed_memmap(thing)
+        can_be_opened = input_files.is_input_file(thing) and type(thing) is not mmap.mmap
+        return input_files.packed_file(thing) if can_be_opened else None
 
     def _values_of(self, things: Iterable[Any]) -> list[Any]:
         found = list(things)
-        self._use(len(found) / 10)
+        self.use(len(found) / 10)
         return found if set(map(type, found)) <= SCALARS else [self.value(thing) for thing in found]
 
     def _part(self, thing: Any, part: str) -> tuple[list[Any] | None, list[Any]]:
+        length = kinds.length(thing, part) if part in (ITEMS, SEQUENCE) else 0
         # The copy of a long container would take longer than all the rest.
-        if part in (ITEMS, SEQUENCE) and kinds.length(thing, part) / 10 > self._values:
+        if length / 10 > self._values:
             raise _TooLarge
+        # A column has no place for the name of an item.
+        if length > LONG and not (self._left_out.names and self._left_out.leads_to_one(self._path)):
+            keys = [self._packer.column(kinds.keys_of(thing))] if part == ITEMS else None
+            return keys, [self._packer.column(list(kinds.members(thing, part)))]
         if part == SEQUENCE:
             return None, self._values_of(kinds.members(thing, part))
         found = kinds.contents(thing, part)
@@ -323,12 +392,12 @@ class VariableWriter:
         return self._values_of(found), self._values_of(found.values())
 
     def _node_of_object(self, thing: Any) -> tuple[Any, ...]:
-        room = self._values, self._bytes
-        if is_data_set := issubclass(type(thing), torch.utils.data.Dataset):
-            self._values, self._bytes = min(room[0], SMALL.values), min(room[1], SMALL.bytes)
-        parts = {part: self._part(thing, part) for part in kinds.container_kinds(type(thing))}
-        if is_data_set:
-            self._values, self._bytes = room
+        was_in_data_set = self._is_in_data_set
+        self._is_in_data_set |= issubclass(type(thing), torch.utils.data.Dataset)
+        try:
+            parts = {part: self._part(thing, part) for part in kinds.container_kinds(type(thing))}
+        finally:
+            self._is_in_data_set = was_in_data_set
         detail: Any = thing.maxlen if isinstance(thing, deque) else None
         if isinstance(thing, defaultdict):
             factory = thing.default_factory
@@ -341,7 +410,7 @@ class VariableWriter:
         if len(table) / 10 > self._values:
             raise _TooLarge
         if (plain := tables.plain_table(table)) is None:
-            return self._left(table, f"has a {type(table).__name__} with a data type that NumPy lacks")
+            return self._left(table)
         return "table", self.value(plain)
 
     def _node_of_data(self, thing: Any) -> tuple[Any, ...]:
@@ -350,12 +419,17 @@ class VariableWriter:
         if is_generator(type(thing)):
             place = isinstance(thing, torch.Generator) and gpu.place_of(thing.device)
             return "generator", class_name(thing), state_of(thing), place
+        if isinstance(thing, np.ndarray) and thing.dtype.hasobject:
+            if thing.size / 10 > self._values:
+                raise _TooLarge
+            return "objects", thing.shape, self._packer.column(list(thing.flat))
         kind = thing.typecode if isinstance(thing, array.array) else type(thing).__name__
         # A view would keep a bytearray from growing.
         values = np.asarray(thing) if isinstance(thing, np.ndarray) else np.frombuffer(bytes(thing), np.uint8)
-        self._use(0, values.nbytes)
+        self.use(0, values.nbytes)
         data = np.require(values, requirements=["C", "W"]).reshape(-1).view(np.uint8)
-        return "array", self._number_of(torch.from_numpy(data), is_counted=False), kind, values.dtype.str, values.shape
+        number = self._number_of(torch.from_numpy(data), is_counted=False)
+        return "array", number, kind, kinds.plain_dtype(values.dtype), values.shape
 
     def _node_of_tensor(self, tensor: torch.Tensor) -> tuple[Any, ...]:
         if not has_memory(tensor) or self._others.is_kept(tensor):
@@ -365,6 +439,8 @@ class VariableWriter:
         if old and own.numel() and local(like).data_ptr() == own.data_ptr() and not tensor.requires_grad:
             # A state_dict() has such tensors.
             return "alias", old.path
+        if not self._takes_tensors:
+            raise _TooLarge
         is_trained = tensor.requires_grad and tensor.is_leaf
         gradient = self.value(tensor.grad) if is_trained else None
         strides = None if own.is_contiguous() else own.stride()
@@ -373,33 +449,44 @@ class VariableWriter:
         return "tensor", self._number_of(own), kind, gpu.place_of(own.device), is_trained, gradient, strides, sharded_as
 
     def _number_of(self, tensor: torch.Tensor, *, is_counted: bool = True) -> int:
-        self._use(0, tensor.nbytes if is_counted else 0)
+        self.use(0, tensor.nbytes if is_counted else 0)
         self._tensors.append(tensor)
         return len(self._tensors) - 1
 
-    def _use(self, values: float, size: int = 0) -> None:
-        self._values, self._bytes = self._values - values, self._bytes - size
+    # --- for the packer ------------------------------------------------------------------------------------
+
+    def use(self, values: float, size: int = 0) -> None:
+        """Counts values and bytes against the budget of the variable that is being written."""
+        self._values -= values
+        self._bytes -= size
         if self._values < 0 or self._bytes < 0:
             raise _TooLarge
 
+    def need_memory(self, size: int) -> None:
+        """Gives up the variable that is being written if a copy of ``size`` bytes would leave too little memory."""
+        if size > self._bytes:
+            raise _TooLarge
+        self._unchecked_bytes += size
+        if self._unchecked_bytes > UNCHECKED_BYTES:
+            self._unchecked_bytes = 0
+            if free_bytes() - size < RESERVE * total_bytes():
+                raise _TooLarge
 
-def class_name(thing: Any) -> tuple[str, str]:
-    """Returns the module and qualified name of an object's class, or of the object itself if it is a function."""
-    named = thing if type(thing) is types.FunctionType else type(thing)
-    return str(named.__module__), named.__qualname__
+    def apart(self) -> Iterable[Container[int]]:
+        """Returns the ids of the objects that need a value of their own."""
+        return self._written, self._baseline.nodes, self._others.shared()
+
+    def can_stack(self, tensor: torch.Tensor) -> bool:
+        """Whether a tensor may be saved as a mere copy of its elements."""
+        if kinds.kind_of(tensor) is not Kind.DATA or (tensor.requires_grad and tensor.is_leaf):
+            return False
+        return has_memory(tensor) and tensor.is_contiguous() and tensor.data_ptr() not in self._others.addresses()
 
 
 def _atom(thing: Any) -> tuple[Any, ...]:
     if isinstance(thing, enum.Enum):
         return "atom", "enum", (*class_name(thing), thing.name)
     return next(("atom", name, plain(thing)) for name, (kind, plain, _) in ATOMS.items() if isinstance(thing, kind))
-
-
-def _node_of_input(thing: Any) -> tuple[Any, ...] | None:
-    if issubclass(type(thing), np.memmap):
-        return input_files.packed_memmap(thing)
-    can_be_opened = input_files.is_input_file(thing) and type(thing) is not mmap.mmap
-    return input_files.packed_file(thing) if can_be_opened else None
 
 
 def _is_plain_subclass(thing: Any) -> bool:

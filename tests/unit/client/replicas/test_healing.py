@@ -286,7 +286,7 @@ def test_a_state_nested_a_hundred_levels_deep_can_be_sent() -> None:
 
 
 def test_too_much_plain_data_cannot_be_sent(monkeypatch: pytest.MonkeyPatch, server: StateServer) -> None:
-    monkeypatch.setattr(encoding, "HEADER_LIMIT", 1000)
+    monkeypatch.setattr(healing, "HEADER_LIMIT", 1000)
     server.offer(1, 1, lambda: b"x" * 1000)
     with pytest.raises(HealingError, match="takes 1003 bytes, 1000 are allowed: put what is large into tensors"):
         fetch(server)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import csv
 import gzip
 import io
 import random
@@ -11,19 +13,25 @@ import numpy as np
 import pytest
 
 from seamark._state.variables import input_files
+from support.variables import load, stored, variables_of
 
 
-def random_text(numbers: random.Random, ending: str) -> str:
+def random_text(numbers: random.Random, ending: str, letters: str) -> str:
     longest = numbers.choice([3, 80, 30_000])
     lengths = (numbers.randint(0, longest) for _ in range(300_000 // longest))
-    return ending.join(numbers.choice("aé€") * length for length in lengths) + numbers.choice(["", ending])
+    return ending.join(numbers.choice(letters) * length for length in lengths) + numbers.choice(["", ending])
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(40))
 def test_a_text_file_goes_on_where_it_was_however_it_is_read(tmp_path, seed: int) -> None:
     numbers, path = random.Random(seed), tmp_path / "corpus"
-    encoding, newline = numbers.choice(["utf-8", "utf-8-sig", "cp1252"]), numbers.choice([None, "", "\n"])
-    path.write_bytes(random_text(numbers, numbers.choice(["\n", "\r\n"])).encode(encoding))
+    encoding = numbers.choice(["utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-16-be", "utf-32"])
+    ending = numbers.choice(["\n", "\r\n", "\r"])
+    newline = numbers.choice([None, "", ending])
+    # In UTF-16, one byte of the last two letters is that of a line feed.
+    text = random_text(numbers, ending, "aé€" if encoding == "cp1252" else "aé€\u010a\u0a05")
+    is_swapped = encoding == "utf-16" and seed % 2
+    path.write_bytes(f"\ufeff{text}".encode("utf-16-be") if is_swapped else text.encode(encoding))
     with path.open(encoding=encoding, newline=newline) as file, path.open(encoding=encoding, newline=newline) as twin:
         for _ in range(6):
             size, lines = numbers.choice([0, 5, 20_000]), numbers.choice([1, 3, 900])
@@ -37,17 +45,39 @@ def test_a_text_file_goes_on_where_it_was_however_it_is_read(tmp_path, seed: int
                 assert (again.read(50), file.read(50)) == (following, following)
 
 
-@pytest.mark.parametrize(
-    ("data", "encoding"),
-    [(b"a\rb\n" * 9, "utf-8"), (b"a\n" * 9_000 + b"\xff", "utf-8"), ("a\n".encode("utf-16") * 9, "utf-16")],
-    ids=["lone carriage returns", "an invalid byte ahead", "two bytes for a line feed"],
-)
-def test_a_file_that_is_not_safe_to_search_is_left_alone(tmp_path, data: bytes, encoding: str) -> None:
-    (tmp_path / "corpus").write_bytes(data)
-    with open(tmp_path / "corpus", encoding=encoding) as file, open(tmp_path / "corpus", encoding=encoding) as twin:
-        assert next(file) == next(twin)
+@pytest.mark.parametrize("newline", [None, "", "\r"])
+def test_each_line_has_its_position_if_a_chunk_ends_in_a_carriage_return(tmp_path, newline) -> None:
+    (path := tmp_path / "corpus").write_bytes(b"abcdefg\r" * 1_023 + b"abcdefg\r\nb\r\rc\r")
+    with path.open(newline=newline) as whole:
+        lines = list(whole)
+    for count in range(1_021, len(lines) + 1):
+        with path.open(newline=newline) as file, path.open(newline=newline) as again:
+            assert [next(file) for _ in range(count)] == lines[:count]
+            again.seek(input_files.position_in(file))
+            assert list(again) == list(file) == lines[count:]
+
+
+def test_a_file_with_an_invalid_byte_ahead_is_left_alone(tmp_path) -> None:
+    (tmp_path / "corpus").write_bytes(b"a\n" * 9_000 + b"\xff")
+    with open(tmp_path / "corpus", encoding="utf-8") as file:
+        next(file)
         assert input_files.position_in(file) is None
-        assert next(file) == next(twin)
+        assert next(file) == "a\n"
+
+
+@pytest.mark.parametrize("wrap", [iter, csv.reader, csv.DictReader, lambda file: {"name": "a", "rows": file}])
+def test_each_of_many_files_in_a_list_goes_on(tmp_path, wrap) -> None:
+    def rows(sources: list) -> list:
+        return [next(source["rows"] if type(source) is dict else source) for source in sources]
+
+    (path := tmp_path / "shard.csv").write_text("".join(f"{number},x\n" for number in range(9)))
+    with contextlib.ExitStack() as files:
+        first, second = ([wrap(files.enter_context(path.open())) for _ in range(260)] for _ in range(2))
+        saving = variables_of(first)
+        rows(first)
+        rows(first[::2])
+        load(second, stored(saving.packed(tuple)))
+        assert rows(second) == rows(first)
 
 
 def test_a_text_file_has_no_position_while_a_thread_may_read_it(tmp_path) -> None:

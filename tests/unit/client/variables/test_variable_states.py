@@ -31,18 +31,9 @@ from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._worker.errors.suspects import SUSPECTS
-from support.variables import fresh_process, stored, variables_of
+from support.variables import fresh_process, stored, through_a_fault, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)
-
-
-def through_a_fault(make, change):
-    """The object of a new process, which has got the changes of the first one."""
-    first, second = make(), make()
-    saving, loading = variables_of(first), variables_of(second)
-    change(first)
-    loading.load(stored(saving.packed(tuple)), lambda: None, is_other_rank=False)
-    return second
 
 
 class Phase(enum.Enum):
@@ -62,7 +53,8 @@ VALUES = [
     frozenset("ab"),
     collections.Counter("aab"), collections.OrderedDict(b=1, a=2), collections.deque([1, 2], maxlen=2), Pair(1, [2]),
     Record(0.5, {1}), argparse.Namespace(lr=0.1), types.SimpleNamespace(a=None), bytearray(b"ab"),
-    array.array("d", [1.5]), {uuid.UUID(int=7): 1},
+    array.array("d", [1.5]), {uuid.UUID(int=7): 1}, slice(1, None), [...], datetime.time(3),
+    collections.ChainMap({1: 2}),
 ]  # fmt: skip
 
 
@@ -148,22 +140,6 @@ def test_large_tensors_are_not_gathered_from_all_ranks(monkeypatch) -> None:
     root.update(small=torch.ones(2), large=torch.ones(200))
     assert [len(tensor) for tensor in saving.packed(tuple)[LARGE_VARIABLES].values()] == [200]
     assert through_a_fault(dict, lambda new: new.update(root))["large"].sum() == 200
-
-
-@pytest.mark.parametrize(
-    ("change", "why"),
-    [
-        (lambda root: root["history"].extend({"n": n} for n in range(10**5)), "root['history']: it is too large"),
-        (lambda root: root.update(sparse=torch.eye(2).to_sparse()), "root['sparse']: it has a Tensor, whose state"),
-    ],
-)
-def test_what_cannot_be_kept_is_named_before_the_fault_and_once(change, why: str, caplog) -> None:
-    saving, replaced = variables_of(root := {"history": []}), []
-    for _ in range(3):
-        replaced.append(dict(root))
-        change(root)
-        saving.packed(tuple)
-    assert caplog.text.count(f"a failure would lose what the loop puts into {why}") == 1
 
 
 def test_weights_without_a_place_end_the_job() -> None:
@@ -272,14 +248,6 @@ def test_an_input_without_a_position_is_a_suspect_and_no_warning(name, is_old, t
         found.packed(tuple)
         found.packed(tuple)
     assert (list(SUSPECTS.possible), caplog.text) == (["root['source']"] if name in INPUTS else [], "")
-
-
-def test_a_suspect_hides_no_other_loss_in_the_same_variable(caplog) -> None:
-    found = variables_of(root := {})
-    for items in (iter("a"), iter("b")):
-        root["source"] = [queue.Queue(), items]
-        found.packed(tuple)
-    assert "a failure would lose what the loop puts into root['source']" in caplog.text
 
 
 def test_an_iterator_that_may_begin_a_new_pass_by_itself_is_only_a_suspect(caplog) -> None:
