@@ -8,7 +8,6 @@ import csv
 import gc
 import gzip
 import io
-import itertools
 import lzma
 import mmap
 import os
@@ -154,9 +153,10 @@ def _relative(path: str) -> str:
 
 def _newline_of(file: io.TextIOWrapper) -> str | None:
     """Returns the ``newline`` argument of a text file, which has no attribute for it."""
-    # The text that it has decoded comes after its ``errors``, and may look like this argument too.
-    settings = itertools.takewhile(lambda each: each is not file.errors, gc.get_referents(file))
-    return next((each for each in settings if type(each) is str and each in ("", "\n", "\r", "\r\n")), None)
+    referents = gc.get_referents(file)
+    # The text that it has decoded comes later, but may look like this argument too.
+    possible = ("",) if io.IncrementalNewlineDecoder in map(type, referents) else ("\n", "\r", "\r\n")
+    return next((each for each in referents if type(each) is str and each in possible), None)
 
 
 def _has_other_threads() -> bool:

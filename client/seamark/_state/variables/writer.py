@@ -326,7 +326,7 @@ class VariableWriter:
             return "new", len(self.nodes) - 1
         if type(thing) in kinds.SENTINELS and kinds.find_loaded(thing.__module__, thing.__name__) is thing:
             return "atom", "sentinel", (thing.__module__, thing.__name__)
-        if kind is Kind.OF_PROCESS and kinds.is_unreadable_data(thing):
+        if kind is Kind.OF_PROCESS and (kinds.is_unreadable_data(thing) or kinds.sign_of_opaque(thing)):
             return self._left(thing)
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)

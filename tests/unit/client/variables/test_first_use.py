@@ -175,7 +175,9 @@ class KeepsTheBest(Counting):
 @pytest.mark.parametrize("kind", [ChecksItsFile, OnlyUsesItThere, MakesItEachTime, KeepsTheBest])
 def test_an_object_that_works_without_its_file_is_restored(kind) -> None:
     layer = resumed(kind)
-    assert (layer.calls, layer.mean, layer.is_ready, SUSPECTS.lost) == (3, 3, True, ())
+    # The text that the layer has written into its file in memory is gone.
+    lost = () if kind is KeepsTheBest else ("root.stream",)
+    assert (layer.calls, layer.mean, layer.is_ready, SUSPECTS.lost) == (3, 3, True, lost)
 
 
 def test_trained_weights_are_never_left_to_be_created_again() -> None:
