@@ -35,6 +35,8 @@ DATA, BATCH = "data", "batch"
 """The digest of the loop's item if that has arrays in host memory, and otherwise."""
 RNG = "RNG state of "
 """The prefix of the digests of the global generators."""
+MACHINE, GPU = "machine", "model of the GPU"
+"""The digests of all that chooses the kernels, and of the part on which random numbers depend too."""
 
 _SIGNATURE = b"seamark trace 1\n"
 
@@ -57,6 +59,8 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         update_at: the number of losses before the step's first update; None if it has made none.
         gradient_norm: the norm of a sample of the first gradients that have a digest.
         batches: for each loader, the digests of its first batches since the step has begun, by their count.
+        indices: the same for the indices of the batches' samples, as far as a sampler has given them.
+        timers: the values of the script's variables that hold a reading of a clock.
     """
 
     step: int
@@ -68,6 +72,8 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     update_at: int | None = 1
     gradient_norm: float = 0.0
     batches: dict[str, dict[int, int]] = {}
+    indices: dict[str, dict[int, int]] = {}
+    timers: tuple[float | None, ...] = ()
 
     @property
     def is_of_step(self) -> bool:
@@ -83,7 +89,9 @@ class RankTrace(msgspec.Struct, frozen=True):
         ranks: the world size.
         suspects: the objects that the snapshots may not cover.
         checkpoints: the steps of the run's latest checkpoints, whose records must be kept.
-        gpu: the model of the GPU; empty without one.
+        anchors: the steps of its anchors, whose records must be kept too.
+        simulators: as in ``Suspects``.
+        is_deterministic: whether the run's resumes have shown that it repeats each bit.
     """
 
     run: str
@@ -91,7 +99,9 @@ class RankTrace(msgspec.Struct, frozen=True):
     records: list[StepRecord] = []
     suspects: tuple[str, ...] = ()
     checkpoints: tuple[int, ...] = ()
-    gpu: str = ""
+    anchors: tuple[int, ...] = ()
+    simulators: tuple[str, ...] = ()
+    is_deterministic: bool = False
 
     def encode(self) -> bytes:
         """Returns the stored form: a signature, a CRC-32, and MessagePack."""

@@ -7,6 +7,9 @@ import zlib
 FROM_ITS_BEGIN = " from its begin"
 """Ends the name of the batches since a loader has begun a pass."""
 
+Digests = dict[str, dict[int, int]]
+"""For each loader, the digests of its first batches in a step, by their count."""
+
 
 class BatchWindow:
     """The running digests of one step's batches. They include those of an evaluation after the step.
@@ -17,20 +20,45 @@ class BatchWindow:
 
     Attributes:
         digests: as ``StepRecord.batches``. It is replaced instead of changed, so another thread may read it.
+        indices: as ``StepRecord.indices``, and replaced in the same way.
     """
 
     def __init__(self, step: int, *, is_whole: bool) -> None:
         self.step, self._is_whole = step, is_whole
-        self.digests: dict[str, dict[int, int]] = {}
+        self.digests: Digests = {}
+        self.indices: Digests = {}
 
-    def add(self, loader: str, number: int, digest: int) -> int:
-        """Adds the batch with this ``number`` in its pass. Returns how many batches of that loader are covered."""
+    def add(self, loader: str, number: int, digest: int, indices: int | None = None) -> int:
+        """Adds the batch with this ``number`` in its pass. Returns how many batches of that loader are covered.
+
+        ``digest`` stands for its contents, and ``indices`` for the indices of its samples, if these are known.
+        """
         names = [loader] if self._is_whole else []
         if number == 1 or loader + FROM_ITS_BEGIN in self.digests:
             names.append(loader + FROM_ITS_BEGIN)
+        for name in names:
+            known = self.indices.get(name, {})
+            # After a batch with unknown indices, the counts would no longer fit.
+            if indices is not None and known.keys() == self.digests.get(name, {}).keys():
+                self.indices = self.indices | {name: _extended(known, indices)}
         extended = {name: _extended(self.digests.get(name, {}), digest) for name in names}
         self.digests = self.digests | extended
         return max(map(max, extended.values()), default=0)
+
+
+def loader_of(name: str) -> str:
+    """Returns the loader to which a key of `Digests` belongs."""
+    return name.removesuffix(FROM_ITS_BEGIN)
+
+
+def used_loaders(digests: Digests) -> set[str]:
+    """Returns the loaders that have given a batch in a step."""
+    return set(map(loader_of, digests))
+
+
+def begun_loaders(digests: Digests) -> set[str]:
+    """Returns the loaders that have begun a pass in a step."""
+    return {loader_of(name) for name in digests if name.endswith(FROM_ITS_BEGIN)}
 
 
 def is_milestone(count: int) -> bool:

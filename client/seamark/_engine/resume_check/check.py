@@ -11,12 +11,12 @@ import threading
 import time
 import weakref
 
-import torch
-
 from seamark._base import urls
 from seamark._engine.fall_back.descent import UNJUDGED
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
+from seamark._engine.resume_check.chances import Circumstances
+from seamark._engine.resume_check.circumstances import circumstances_of, is_other_machine, with_suspects
 from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
@@ -70,7 +70,8 @@ class ResumeChecker:
         self._first: dict[int, StepRecord] = {}
         """The records of earlier attempts, until the verdict. A further failure before then is judged by them too."""
         self._expected: list[int] = []
-        self._why_not = self._first_gpu = ""
+        self._why_not = ""
+        self._known = Circumstances()
         self._is_same_training = True
         """Whether the resumed run is meant to equal an undisturbed one."""
         self._is_pending = self._is_unsent = False
@@ -81,7 +82,8 @@ class ResumeChecker:
         """The step before which all ranks have repeated all that they compare."""
         self._is_decided = False
         """Whether a vote has shown that the verdict need not wait for that step."""
-        SUSPECTS.lost, STEPS.is_traced = (), True
+        SUSPECTS.forget_restore()
+        STEPS.is_traced = True
         forget_losses()
         if saved is not None or run.step:
             self._expect(saved or {})
@@ -103,9 +105,9 @@ class ResumeChecker:
             last = run.guard.first_left_out(run.step)
             repeated = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
             self._expected = repeated if any(self._first[step].is_of_step for step in repeated) else []
-            self._first_gpu = trace.gpu
+            self._known = circumstances_of(self._state, was_deterministic=trace.is_deterministic)
+            SUSPECTS.is_other_machine = is_other_machine(trace.records)
             SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
-        SUSPECTS.add_possible(_cudnn_dropouts(self._state), "cuDNN has its own RNG for dropout between an RNN's layers")
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
         self._verdict_step = max(gather(max(self._expected, default=run.step))) + 1
@@ -139,6 +141,7 @@ class ResumeChecker:
             self._run.descent.fall(verdict, is_together=True, can_raise=True)
         if self._rank == 0:
             self._report(verdict)
+        self._trace.note_verdict(verdict)
         with self._lock:
             earlier = {step: record for step, record in self._first.items() if step < self._resumed_from}
             self._records = earlier | self._records
@@ -216,7 +219,7 @@ class ResumeChecker:
             self._collect()
 
     @timed
-    def _after_batch(self, loader: str, number: int, batch: object) -> None:
+    def _after_batch(self, loader: str, number: int, batch: object, indices: int | None) -> None:
         run, recorder = self._run, self._recorder
         if recorder.window is None:
             # A new pass may be an evaluation, which few of the recorded steps would meet by chance.
@@ -226,7 +229,7 @@ class ResumeChecker:
             STEPS.is_traced = True
             STEPS.wake()
         with contained():
-            count = recorder.add_batch(loader, number, batch)
+            count = recorder.add_batch(loader, number, batch, indices)
             # A single batch is stored with the next observation.
             if count > 1 and is_milestone(count):
                 self._collect()
@@ -256,10 +259,10 @@ class ResumeChecker:
                 self._store()
 
     def _store(self) -> None:
+        self._trace.note_anchors(self._snapshots.anchors.steps)
         if len(self._records) > 2 * MOST_COMPARED and not self._is_pending:
             starts = {*(kept.step for kept in self._snapshots.memory.kept.versions()), *self._trace.checkpoints}
-            starts.update(self._snapshots.anchors.steps)
-            self._records = worth_keeping(self._records, starts)
+            self._records = worth_keeping(self._records, {*starts, *self._trace.anchors})
         self._trace.update(self._trusted())
         self._is_unsent = True
 
@@ -333,12 +336,13 @@ class ResumeChecker:
             self._pass_on()
 
     def _finding(self, step: int) -> Finding:
-        again = {each: self._records[each] for each in self._expected if each < step and each in self._records}
-        finding = compare(self._first, again, self._resumed_from)
+        end = min(step, max(self._expected, default=-1) + 1)
+        again = {each: record for each, record in self._records.items() if each < end}
+        finding = compare(self._first, again, self._resumed_from, with_suspects(self._known))
         if known_losses() and self._is_same_training:
             finding = with_known_loss(finding, self._resumed_from)
-        lost, gpus = (*known_losses(), *SUSPECTS.lost), (self._first_gpu, self._trace.gpu)
-        return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible, gpus=gpus)
+        lost = (*known_losses(), *SUSPECTS.lost)
+        return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible)
 
     def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
         return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
@@ -368,15 +372,3 @@ class ResumeChecker:
                     report_losses(losses)
 
             self._writer.start(pass_on)
-
-
-def _cudnn_dropouts(state: TrackedState) -> list[str]:
-    """Returns the names of the recurrent layers whose dropout has a state that torch can't read."""
-    if not (torch.cuda.is_initialized() and torch.backends.cudnn.enabled):
-        return []
-    modules = (found for name, model in state.state.models() for found in model.named_modules(prefix=name))
-    return [
-        f"the dropout of {name}"
-        for name, module in modules
-        if isinstance(module, torch.nn.RNNBase) and module.dropout and module.num_layers > 1
-    ]

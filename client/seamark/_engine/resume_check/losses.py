@@ -1,42 +1,33 @@
-"""Decides which differences between the losses of two passes noise can't explain. This module is pure.
+"""Compares the losses and gradients of two passes, and tells whether the run is deterministic. This module is pure.
 
-Nondeterministic kernels change the gradients, and with them all weights and losses after the next update, by amounts
-that grow without bound. So a later loss counts only as long as the run has shown itself deterministic.
+A run *has shown itself deterministic* as long as both passes have run on the same kind of machine, all their losses
+and gradients have the same bits, and these include a first gradient or `EQUAL_STEPS` losses in a row. An earlier resume
+that was identical in that many steps stands in for the last condition.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from statistics import median
-from typing import NamedTuple
 
-from seamark._storage.traces import GRADIENTS, StepRecord
+from seamark._engine.resume_check.evidence import Difference, Proof, Subject
+from seamark._storage.traces import GRADIENTS, MACHINE, StepRecord
 
+EQUAL_STEPS = 3
 JUMP = 0.05
 """The tolerance for a loss that only a forward pass can make noisy, as a share of its usual change in a step."""
-LATER_ON_CPU, LATER_ON_GPU = 1e-5, 1e-3
-"""The relative tolerances after equal gradients. A batch of another shape may still get another kernel."""
+MOST_ON_CPU = 0.01
+"""The limit of that tolerance on a CPU, relative to the loss."""
+LAST_BITS_ON_CPU, LAST_BITS_ON_GPU = 1e-5, 1e-3
+"""The relative tolerances in a deterministic run. A batch of another shape may still get another kernel."""
+ON_OTHER_MACHINE = 0.05
+"""The relative tolerance for a loss that other kernels have computed from the same weights."""
 ZERO = 1e-6
 """The absolute tolerance for gradients, and for losses on a GPU. If terms cancel, as in GRPO, rounding is all."""
-OF_GRADIENT_NORM = 0.2
-"""The relative tolerance for the norm of the first gradients."""
-DOUBTFUL_ON_CPU, LEAP, CONFIRMING_STEPS = 1e-3, 0.5, 4
-"""On a CPU, such a loss rarely differs by more than the relative amount `DOUBTFUL_ON_CPU`.
-
-Such a difference counts, unless the next steps are compared too and differ by less than `LEAP` times the usual change.
-"""
-EQUAL_STEPS = 3
-"""The number of steps with equal losses that show a run to be deterministic, if its gradients are not known."""
-
-
-class Mismatch(NamedTuple):
-    """A value that differs. With ``is_indirect``, it follows from gradients, so another rank may be the cause."""
-
-    step: int
-    text: str
-    is_indirect: bool
+OF_GRADIENT_NORM, OF_DETERMINISTIC_NORM = 0.2, 1e-3
+"""The relative tolerances for the norm of the first gradients."""
 
 
 class LossJudge:
@@ -44,85 +35,105 @@ class LossJudge:
 
     Args:
         first: the records of the first pass. They show how much the loss varies.
+        was_deterministic: whether an earlier resume has shown the run to be deterministic.
 
     Attributes:
-        noisy_at: the first step with other gradients; None if there is none.
+        noisy_at: the first step with other bits; infinite if there is none.
+        updates: the number of steps with an update since the resume; infinite after steps without a record.
     """
 
-    def __init__(self, first: Mapping[int, StepRecord], resumed_from: int) -> None:
-        self._first, self._next_step = first, resumed_from
-        self._has_saved_weights = True
-        """Whether no update has come since the resume."""
-        self._is_equal = True
-        """Whether all losses and gradients so far have the same bits."""
+    def __init__(self, first: Mapping[int, StepRecord], resumed_from: int, *, was_deterministic: bool) -> None:
+        self._first = first
+        self._next_step = resumed_from
+        self._was_deterministic = was_deterministic
         self._has_gradients = False
+        self._is_on_other_machine = False
         self._equal_steps = 0
-        self._doubt: Mismatch | None = None
-        """A loss that differs too much for a CPU, but may be noise."""
-        self.noisy_at: int | None = None
+        self.noisy_at = math.inf
+        self.updates = 0.0
 
-    def mismatch(self, before: StepRecord, now: StepRecord) -> Mismatch | None:
-        """Compares the two records of the next step."""
+    @property
+    def is_deterministic(self) -> bool:
+        """Whether the run has shown itself deterministic so far."""
+        is_shown = self._was_deterministic or self._has_gradients or self._equal_steps >= EQUAL_STEPS
+        return is_shown and self.noisy_at == math.inf
+
+    def note_noise(self, step: int) -> None:
+        """Notes that the update of this step may differ between the passes of a right run."""
+        self.noisy_at = min(self.noisy_at, step)
+
+    def begin(self, before: StepRecord, now: StepRecord) -> None:
+        """Moves on to the step of these two records."""
         if now.step != self._next_step:
-            self._has_saved_weights, self._equal_steps = False, 0
+            self.updates = math.inf
+            self._equal_steps = 0
         self._next_step = now.step + 1
-        early = len(now.losses) if now.update_at is None else now.update_at
-        early = early if self._has_saved_weights else 0
-        # Only a step's first loss is known to precede its gradients.
-        found = self._of_losses(before, now, range(max(early, 1)), early)
-        found = found or self._of_gradients(before, now)
-        found = found or self._of_losses(before, now, range(max(early, 1), len(now.losses)), early)
-        self._has_saved_weights &= now.update_at is None
-        self._equal_steps += bool(before.losses and now.losses)
-        return found
+        if is_other(MACHINE, before, now):
+            self._is_on_other_machine = True
+            self.note_noise(now.step - 1)
 
-    def _of_losses(self, before: StepRecord, now: StepRecord, numbers: range, early: int) -> Mismatch | None:
+    def differences(self, before: StepRecord, now: StepRecord) -> list[Difference]:
+        """Returns what differs by more than noise can explain. Call it once after each `begin`."""
+        until_update = len(now.losses) if now.update_at is None else now.update_at
+        early = 0 if self.updates else until_update
+        # Only a step's first loss is known to precede its gradients.
+        found = [
+            *self._of_losses(before, now, range(max(early, 1)), early),
+            *self._of_gradients(before, now),
+            *self._of_losses(before, now, range(max(early, 1), len(now.losses)), early),
+        ]
+        self.updates += now.update_at is not None
+        self._equal_steps += bool(before.losses and now.losses)
+        return found[:1]
+
+    def _of_losses(self, before: StepRecord, now: StepRecord, numbers: range, early: int) -> Iterator[Difference]:
         for number, (old, new) in enumerate(zip(before.losses, now.losses, strict=False)):
             if number not in numbers or is_same(old, new):
                 continue
-            tolerance = self._tolerance(before, number, is_early=number < early)
-            self._is_equal = False
-            distance, text = abs(new - old), f"loss {both(new, old)}"
-            if tolerance is not None and not (math.isfinite(old) and distance <= tolerance):
-                return Mismatch(now.step, text, is_indirect=number >= early)
-            if self._doubt and now.step <= self._doubt.step + CONFIRMING_STEPS and self._leaps(before, number, new):
-                return self._doubt
-            if number < early and not before.on_gpu and distance > DOUBTFUL_ON_CPU * abs(old):
-                self._doubt = self._doubt or Mismatch(now.step, text, is_indirect=False)
-                if self._doubt.step + CONFIRMING_STEPS not in self._first:
-                    return self._doubt
-        return None
-
-    def _leaps(self, record: StepRecord, number: int, new: float) -> bool:
-        old = record.losses[number]
-        least = max(LEAP * _usual_change(self._first, record, number), 4 * record.precision * abs(old))
-        return abs(new - old) > least
+            is_early = number < early
+            tolerance = self._tolerance(before, number, is_early=is_early)
+            allows_for_noise = is_early and not self._has_same_kernels(before)
+            self.note_noise(now.step)
+            if tolerance is not None and not (math.isfinite(old) and abs(new - old) <= tolerance):
+                proof = Proof.UNLESS_CHANCE if allows_for_noise else Proof.IF_DETERMINISTIC
+                yield Difference(now.step, f"loss {both(new, old)}", Subject.LOSS, proof)
 
     def _tolerance(self, record: StepRecord, number: int, *, is_early: bool) -> float | None:
         """Returns by how much a loss may differ, or None if noise can explain any difference."""
+        if not (is_early or self.is_deterministic):
+            return None
         size = abs(record.losses[number])
-        if self._is_equal and self._has_gradients and not is_early:
-            tolerance = size * (LATER_ON_GPU if record.on_gpu else LATER_ON_CPU)
-        elif is_early or (self._is_equal and self._equal_steps >= EQUAL_STEPS):
-            tolerance = JUMP * _usual_change(self._first, record, number)
-        else:
-            return None
-        return max(tolerance, 4 * record.precision * size, ZERO if record.on_gpu else 0.0)
+        last_bits = max(size * LAST_BITS_ON_GPU, ZERO) if record.on_gpu else size * LAST_BITS_ON_CPU
+        least = max(last_bits, 4 * record.precision * size)
+        if self._has_same_kernels(record):
+            return least
+        jump = JUMP * _usual_change(self._first, record, number)
+        if self._is_on_other_machine:
+            return max(least, jump, ON_OTHER_MACHINE * size, ZERO)
+        return max(least, jump if record.on_gpu else min(jump, MOST_ON_CPU * size))
 
-    def _of_gradients(self, before: StepRecord, now: StepRecord) -> Mismatch | None:
-        if not (are_equal := equal_gradients(before, now)):
-            return None
-        self._has_gradients = True
+    def _has_same_kernels(self, record: StepRecord) -> bool:
+        # On a GPU, each process may choose its kernels by timing them.
+        return self.is_deterministic and (self._has_gradients or (self._was_deterministic and not record.on_gpu))
+
+    def _of_gradients(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
+        are_equal = equal_gradients(before, now)
         if all(are_equal):
-            return None
-        self._is_equal = False
-        self.noisy_at = now.step if self.noisy_at is None else self.noisy_at
+            self._has_gradients |= bool(are_equal)
+            return
+        tolerance = OF_DETERMINISTIC_NORM if self._has_same_kernels(before) else OF_GRADIENT_NORM
+        self.note_noise(now.step)
         old, new = before.gradient_norm, now.gradient_norm
-        is_far = math.isfinite(old + new) and not math.isclose(old, new, rel_tol=OF_GRADIENT_NORM, abs_tol=ZERO)
+        is_far = math.isfinite(old + new) and not math.isclose(old, new, rel_tol=tolerance, abs_tol=ZERO)
         # Noise has random signs, and so hardly changes a norm.
-        if self._has_saved_weights and is_far and old:
-            return Mismatch(now.step, f"gradients {new / old:.3g} times as large as before", is_indirect=True)
-        return None
+        if is_far and old and not self.updates:
+            text = f"gradients {new / old:.4g} times as large as before"
+            yield Difference(now.step, text, Subject.GRADIENTS, Proof.IF_DETERMINISTIC)
+
+
+def is_other(name: str, before: StepRecord, now: StepRecord) -> bool:
+    """Returns whether both records have the digest ``name``, with different values."""
+    return name in before.digests and name in now.digests and before.digests[name] != now.digests[name]
 
 
 def equal_gradients(before: StepRecord, now: StepRecord) -> list[bool]:

@@ -14,6 +14,7 @@ import torch
 from msgspec.structs import replace
 
 from seamark._engine.resume_check.batch_window import BatchWindow
+from seamark._engine.resume_check.circumstances import machine_digests
 from seamark._engine.resume_check.samples import Sample, sample_gradients, sample_state, to_host
 from seamark._state.loaders.batch_digest import TracedBatch
 from seamark._state.random_numbers import get_random_numbers
@@ -103,11 +104,11 @@ class Recorder:
         if id(optimizer) in self._without_gradients and self._can_observe():
             self._observe_gradients(optimizer)
 
-    def add_batch(self, loader: str, number: int, batch: object) -> int:
+    def add_batch(self, loader: str, number: int, batch: object, indices: int | None) -> int:
         """Adds a batch to `window`. Returns how many batches of its loader that has now."""
         assert self.window is not None
-        count = self.window.add(loader, number, TracedBatch.of(batch).digest)
-        self._note(self.window.step, batches=self.window.digests)
+        count = self.window.add(loader, number, TracedBatch.of(batch).digest, indices)
+        self._note(self.window.step, batches=self.window.digests, indices=self.window.indices)
         return count
 
     def _note(self, step: int, **fields: Any) -> None:
@@ -168,6 +169,8 @@ class Recorder:
         # Without an optimizer, nothing shows when the weights change.
         update_at = None if optimizers else 1
         observation.changes.append(partial(replace, rates=self._rates(), digests=self._digests(), update_at=update_at))
+        if variables := self._state.variables:
+            observation.changes.append(partial(replace, timers=variables.clocks.values()))
         counts = (_first_entry(found).get("step") for found in optimizers)
         if on_gpu := [count for count in counts if isinstance(count, torch.Tensor) and count.is_cuda]:
             samples[STEPS_ON_GPU] = Sample(enumerate(on_gpu), 1, observation.events)
@@ -208,7 +211,7 @@ class Recorder:
         digests[STEPS_ON_GPU] = 0
         if epoch and (traced := epoch.traced_batch).digest:
             digests[DATA if traced.has_data else BATCH] = traced.digest
-        return digests
+        return digests | machine_digests()
 
 
 def _with_loss(loss: torch.Tensor, record: StepRecord, *, on_gpu: bool) -> StepRecord:

@@ -6,16 +6,16 @@ import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
-import torch
-
+from seamark._engine.resume_check.losses import EQUAL_STEPS
+from seamark._protocol.messages import CLOSE, EQUIVALENT, IDENTICAL, ResumeVerdict
 from seamark._storage import traces
 from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, StepRecord
-from seamark._torch import gpu
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.host.host_memory import HostMemory
 
 KEPT_CHECKPOINTS = 3
+KEPT_ANCHORS = 2
 WRITTEN_AFTER = (1, 4, 16)
 """The numbers of records after a checkpoint at which the trace is written beside it. A machine may vanish any time."""
 
@@ -34,7 +34,7 @@ class StoredTrace:
     Attributes:
         checkpoints: the steps of the latest checkpoints.
         encoded: the trace as of the latest `update`.
-        gpu: as in ``RankTrace``.
+        anchors, is_deterministic: as in ``RankTrace``.
     """
 
     def __init__(self, run: str, memory: HostMemory | None, directory: str) -> None:
@@ -45,7 +45,8 @@ class StoredTrace:
         self._written = 0
         """The number of records after the latest checkpoint that the directory has."""
         self.encoded, self._why_not = b"", NOTHING_REPEATED
-        self.gpu = "" if (device := gpu.own()) is None else torch.cuda.get_device_name(device)
+        self.anchors: tuple[int, ...] = ()
+        self.is_deterministic = False
 
     def find(self, step: int, *, is_in_directory: bool) -> tuple[RankTrace | None, str]:
         """Returns this rank's trace, and why it may have no step to compare. Must be called on all ranks.
@@ -69,7 +70,11 @@ class StoredTrace:
             except OSError as error:
                 self._why_not = f"the trace can't be read ({error})"
         latest = max(found, key=lambda each: max((record.step for record in each.records), default=-1), default=None)
-        self.checkpoints.extend(latest.checkpoints if latest else ())
+        if latest:
+            self.checkpoints.extend(latest.checkpoints)
+            self.anchors = latest.anchors
+            self.is_deterministic = latest.is_deterministic
+            SUSPECTS.add_simulators(latest.simulators)
         return latest, self._why_not
 
     def _offer(self, missing: set[int], neighbours: list[int]) -> Iterator[tuple[int, bytes]]:
@@ -93,8 +98,16 @@ class StoredTrace:
 
     def update(self, records: Mapping[int, StepRecord]) -> None:
         """Replaces the trace in this host's memory."""
-        checkpoints = tuple(self.checkpoints)
-        trace = RankTrace(self._run, self._ranks, list(records.values()), SUSPECTS.possible, checkpoints, self.gpu)
+        trace = RankTrace(
+            self._run,
+            self._ranks,
+            list(records.values()),
+            suspects=SUSPECTS.possible,
+            checkpoints=tuple(self.checkpoints),
+            anchors=self.anchors,
+            simulators=SUSPECTS.simulators,
+            is_deterministic=self.is_deterministic,
+        )
         self.encoded = trace.encode()
         # If the memory is full, no snapshot is taken either, and that is reported.
         with contextlib.suppress(OSError):
@@ -113,6 +126,17 @@ class StoredTrace:
         if step not in self.checkpoints:
             self.checkpoints.append(step)
             self._written = 0
+
+    def note_anchors(self, steps: Iterable[int]) -> None:
+        """Notes that the run has anchors of these steps. Earlier ones stay until these replace them."""
+        self.anchors = tuple(sorted({*self.anchors, *steps})[-KEPT_ANCHORS:])
+
+    def note_verdict(self, verdict: ResumeVerdict) -> None:
+        """Notes what a verdict shows about the run's determinism."""
+        if verdict.outcome == IDENTICAL and verdict.compared >= EQUAL_STEPS:
+            self.is_deterministic = True
+        elif verdict.outcome in (CLOSE, EQUIVALENT):
+            self.is_deterministic = False
 
     def is_due(self, steps: Iterable[int]) -> bool:
         """Returns whether to call `write`, given the steps that have a record."""

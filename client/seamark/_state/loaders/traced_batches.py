@@ -7,8 +7,8 @@ import threading
 import weakref
 from collections.abc import Callable
 
-Listener = Callable[[str, int, object], None]
-"""Gets a description of the loader, the batch's number in its pass, counted from 1, and the batch."""
+Listener = Callable[[str, int, object, int | None], None]
+"""Gets the arguments of `note_batch`."""
 
 
 class _Listening(threading.local):
@@ -26,7 +26,13 @@ def listen_to_batches(method: Listener | None) -> None:
     _thread.listener = weakref.WeakMethod(method) if method else None
 
 
-def note_batch(loader: str, number: int, batch: object) -> None:
-    """Reports a batch. Call it for the first batch of each pass, and for all batches while ``STEPS.is_traced``."""
+def note_batch(loader: str, number: int, batch: object, indices: int | None = None) -> None:
+    """Reports a batch. Call it for the first batch of each pass, and for all batches while ``STEPS.is_traced``.
+
+    Args:
+        loader: a description of the loader.
+        number: the batch's number in its pass, counted from 1.
+        indices: a digest of the indices of its samples, if a sampler has given them.
+    """
     if _thread.listener and (listener := _thread.listener()):
-        listener(loader, number, batch)
+        listener(loader, number, batch, indices)

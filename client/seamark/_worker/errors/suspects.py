@@ -18,6 +18,7 @@ class Suspects:
         lost: objects that the latest restore is known to have left without their saved values. Any verdict names them.
         simulators: environments whose state is in compiled code or another process. They are stored in the trace too.
         unseeded: loaders that give other contents each time that they load the same samples with the same seeds.
+        is_other_machine: whether the state is from a machine that may compute a batch with other last bits.
     """
 
     def __init__(self) -> None:
@@ -25,6 +26,12 @@ class Suspects:
         self.lost: tuple[str, ...] = ()
         self.simulators: tuple[str, ...] = ()
         self.unseeded: tuple[str, ...] = ()
+        self.is_other_machine = False
+
+    def forget_restore(self) -> None:
+        """Drops what the latest restore has found, before another one begins."""
+        self.lost = self.unseeded = ()
+        self.is_other_machine = False
 
     def add_possible(self, names: Iterable[str], reason: str) -> None:
         """Adds objects that may matter, before or after a failure. Only the log gets the ``reason``."""

@@ -2,12 +2,14 @@
 
 import math
 import random
+import zlib
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from seamark._engine.resume_check.batch_window import BatchWindow
+from seamark._engine.resume_check.chances import Circumstances
 from seamark._engine.resume_check.comparison import Finding, compare, verdict_of, with_known_loss
 from seamark._storage.traces import MOST_COMPARED, DamagedTrace, RankTrace, StepRecord, worth_keeping
 
@@ -30,8 +32,19 @@ def with_gradients(records, *, step=RESUMED, optimizer=0, digest=7, norm=1.0):
     return records | {step: replace(records[step], digests=digests, gradient_norm=norm)}
 
 
-def verdict(first, again, **fields):
-    return verdict_of({0: compare(first, again, RESUMED)._replace(**fields)}, 1, RESUMED, "memory")
+def changed(records, step, *, digests=None, **fields):
+    """Changes the record of one step."""
+    return records | {step: replace(records[step], digests=records[step].digests | (digests or {}), **fields)}
+
+
+def noisy(records):
+    """Returns two passes whose first gradients differ."""
+    return with_gradients(records), with_gradients(records, digest=8)
+
+
+def verdict(first, again, known=None, **fields):
+    finding = compare(first, again, RESUMED, known or Circumstances())
+    return verdict_of({0: finding._replace(**fields)}, 1, RESUMED, "memory")
 
 
 def test_equal_passes_are_identical():
@@ -97,24 +110,27 @@ def test_a_loss_before_the_first_update_has_only_the_noise_of_a_forward_pass(ste
     assert verdict(first, with_errors(first, {step: error})).outcome == outcome
 
 
+@pytest.mark.parametrize(("on_gpu", "error", "outcome"), [(0, 0.01, "close"), (0, 0.03, "differs"), (1, 0.03, "close")])
+def test_on_a_cpu_the_first_loss_has_a_limit_however_much_it_varies(on_gpu, error, outcome):
+    first = {RESUMED: first_pass(on_gpu=bool(on_gpu))[RESUMED]}
+    assert verdict(first, with_errors(first, {RESUMED: error})).outcome == outcome
+
+
+def test_what_noise_makes_of_a_small_first_difference_proves_nothing():
+    first = first_pass()
+    assert verdict(first, with_errors(first, {100: 0.004, 102: 0.5})).outcome == "close"
+
+
 @pytest.mark.parametrize(
-    ("errors", "on_gpu", "differs_at"),
-    [
-        ({100: 0.004, 102: 0.1}, False, 100),
-        ({100: 0.004, 102: 0.1}, True, -1),
-        ({100: 0.004, 102: 0.02, 110: 0.5}, False, -1),
-        ({100: 0.001, 102: 0.1}, False, -1),
-    ],
+    ("was_deterministic", "on_gpu", "outcome"),
+    [(True, False, "differs"), (False, False, "close"), (True, True, "close")],
 )
-def test_on_a_cpu_a_smaller_difference_of_the_first_loss_counts_if_it_is_confirmed(errors, on_gpu, differs_at):
-    first = first_pass(on_gpu=on_gpu)
-    assert verdict(first, with_errors(first, errors)).differs_at == differs_at
-
-
-@pytest.mark.parametrize(("on_gpu", "outcome"), [(False, "differs"), (True, "close")])
-def test_the_only_repeated_loss_has_a_smaller_tolerance_on_a_cpu(on_gpu, outcome):
-    first = {step: each for step, each in first_pass(on_gpu=on_gpu).items() if step <= RESUMED}
-    assert verdict(first, with_errors(first, {RESUMED: 0.004})).outcome == outcome
+@pytest.mark.parametrize("what", ["loss", "gradients"])
+def test_after_an_identical_resume_a_single_step_is_judged_strictly(what, was_deterministic, on_gpu, outcome):
+    first = with_gradients(first_pass(on_gpu=on_gpu))
+    again = with_errors(first, {RESUMED: 0.003}) if what == "loss" else with_gradients(first, digest=8, norm=1.01)
+    known = Circumstances(was_deterministic=was_deterministic)
+    assert verdict(first, {RESUMED: again[RESUMED]}, known).outcome == outcome
 
 
 @pytest.mark.parametrize(("norm", "outcome"), [(1.05, "close"), (2.0, "differs"), (math.inf, "close")])
@@ -142,11 +158,17 @@ def test_the_number_of_a_step_is_not_called_a_batch():
     assert "same learning rates and RNG state" in verdict(first, with_errors(first, {101: 4.2e-5})).text
 
 
-def batches_of(*digests, is_whole=True, first_number=1):
+def batches_of(*digests, is_whole=True, first_number=1, loader="Images 100 4 0"):
     window = BatchWindow(RESUMED, is_whole=is_whole)
     for number, digest in enumerate(digests, first_number):
-        window.add("Images 100 4 0", number, digest)
+        window.add(loader, number, digest)
     return window.digests
+
+
+def with_batch(records, step, *, contents=1, indices=1, number=5):
+    window = BatchWindow(step, is_whole=True)
+    window.add("Images 100 4 0", number, contents, indices)
+    return changed(records, step, batches=window.digests, indices=window.indices)
 
 
 @pytest.mark.parametrize(
@@ -187,24 +209,202 @@ def test_equal_nan_is_no_difference():
     assert (found.outcome, len(found.again)) == ("identical", 15)
 
 
+RATE = {"rates": (0.011,)}, "learning rate 0.011, before 0.01"
+COUNT = {"digests": {"optimizer": 9}}, "another optimizer state"
+COUNT_ON_GPU = {"digests": {"step counts on a GPU": 9}}, "another optimizer state"
+ITEM = {"digests": {"data": 9}}, "another batch"
+DRAW = {"digests": {"RNG state of torch": 9}}, "another RNG state of torch"
+
+
+@pytest.mark.parametrize(("change", "text"), [RATE, COUNT, COUNT_ON_GPU, ITEM, DRAW])
+@pytest.mark.parametrize("step", [RESUMED, 110])
+def test_any_difference_counts_in_a_deterministic_run(change, text, step):
+    found = verdict(first := first_pass(), changed(first, step, **change))
+    assert found.text.startswith(f"the resumed run differs from step {step} on: {text}. ")
+
+
 @pytest.mark.parametrize(
-    ("change", "text"),
+    ("difference", "outcomes"),
     [
-        ({"rates": (0.011,)}, "learning rate 0.011, before 0.01"),
-        ({"digests": DIGESTS | {"data": 9}}, "another batch"),
-        ({"digests": DIGESTS | {"optimizer": 9}}, "another optimizer state"),
-        ({"digests": DIGESTS | {"step counts on a GPU": 9}}, "another optimizer state"),
-        ({"digests": DIGESTS | {"RNG state of torch": 9}}, "another RNG state of torch"),
+        (RATE, ["differs", "differs", "close"]),
+        (COUNT, ["differs", "differs", "close"]),
+        (ITEM, ["differs", "equivalent", "equivalent"]),
+        (DRAW, ["differs", "equivalent", "equivalent"]),
     ],
 )
-def test_what_noise_cannot_change_is_still_compared_after_noise(change, text):
-    again = with_errors(first := first_pass(), dict.fromkeys(range(101, 116), 1e-6))
-    again[110] = replace(again[110], **change)
-    assert verdict(first, again).text.startswith(f"the resumed run differs from step 110 on: {text}. ")
+def test_in_a_noisy_run_a_difference_counts_only_until_noise_can_reach_it(difference, outcomes):
+    (first, again), (change, text) = noisy(first_pass()), difference
+    found = [verdict(first, changed(again, step, **change)) for step in (RESUMED, RESUMED + 1, RESUMED + 2)]
+    assert [each.outcome for each in found] == outcomes
+    assert all(text in each.text for each in found)
 
 
-def test_another_batch_with_the_same_loss_differs_only_in_what_the_model_does_not_see():
-    assert verdict(first_pass(), first_pass(digests=DIGESTS | {"data": 9})).outcome == "identical"
+@pytest.mark.parametrize(
+    ("number", "indices", "change", "outcome"),
+    [
+        (5, 1, {"indices": 2, "contents": 2}, "differs"),
+        (5, 1, {"indices": 2}, "differs"),
+        (5, 1, {"contents": 2}, "differs"),
+        # The script may have chosen or labelled the samples of a new pass with its weights.
+        (1, 1, {"indices": 2, "contents": 2}, "close"),
+        (1, 1, {"contents": 2}, "equivalent"),
+        # A stream may read the model at any batch.
+        (5, None, {"contents": 2}, "equivalent"),
+    ],
+)
+def test_noise_does_not_reach_the_batches_of_a_running_pass(number, indices, change, outcome):
+    first, again = noisy(with_batch(first_pass(), 110, number=number, indices=indices))
+    again = with_batch(again, 110, **{"number": number, "indices": indices} | change)
+    assert verdict(first, again).outcome == outcome
+
+
+def test_indices_are_compared_only_up_to_a_batch_without_them():
+    windows = [BatchWindow(RESUMED, is_whole=True) for _ in range(2)]
+    for window, known in zip(windows, ([1, 2, 3], [1, None, 3]), strict=True):
+        for number, indices in enumerate(known, 5):
+            window.add("Images 100 4 0", number, 7, indices)
+    first, again = (first_pass(batches=each.digests, indices=each.indices) for each in windows)
+    assert verdict(first, again).outcome == "identical"
+
+
+@pytest.mark.parametrize(("name", "outcome"), [("batch", "identical"), ("data", "differs")])
+def test_only_an_item_without_arrays_may_carry_what_the_model_does_not_see(name, outcome):
+    assert verdict(first_pass(digests={name: 1}), first_pass(digests={name: 9})).outcome == outcome
+
+
+@pytest.mark.parametrize(("errors", "outcome"), [({}, "equivalent"), ({108: 0.5}, "differs")])
+def test_the_state_of_random_counts_only_by_its_effects(errors, outcome):
+    first = first_pass(digests=DIGESTS | {"RNG state of random": 4})
+    again = changed(with_errors(first, errors), 105, digests={"RNG state of random": 5})
+    assert verdict(first, again).outcome == outcome
+
+
+def drawing_on_gpu(**digests):
+    first = first_pass(on_gpu=True, digests=DIGESTS | digests)
+    return {step: changed(first, step, digests={"RNG state of cuda": step})[step] for step in first}
+
+
+CHANCES = {
+    "the simulator in env": Circumstances(simulators=("env",)),
+    "unseeded data from the loader": Circumstances(unseeded=("the loader",)),
+    "cuDNN's dropout in model.lstm": Circumstances(cudnn_dropouts=("model.lstm",)),
+    "sampling from the model": Circumstances(has_generator=True),
+}
+
+
+@pytest.mark.parametrize(("cause", "known"), CHANCES.items())
+def test_a_known_chance_makes_a_run_equivalent(cause, known):
+    first = drawing_on_gpu()
+    again = changed(with_errors(first, {RESUMED: 1}), RESUMED + 1, **DRAW[0])
+    found = verdict(first, again, known)
+    assert (found.outcome, found.differs_at, found.is_warning) == ("equivalent", -1, False)
+    assert found.text.endswith(f"because {cause} can explain the first difference, in step 100 (loss 3, before 2)")
+    assert verdict(first, again).outcome == "differs"
+    assert verdict(first, first, known).outcome == "identical"
+
+
+@pytest.mark.parametrize("known", CHANCES.values())
+@pytest.mark.parametrize("name", ["weights", "optimizer state", "optimizer", "rate", "indices", "known loss"])
+def test_no_chance_explains_another_state(known, name):
+    first = with_batch(drawing_on_gpu(weights=1, **{"optimizer state": 1}), RESUMED)
+    others = {"rate": changed(first, RESUMED, **RATE[0]), "indices": with_batch(first, RESUMED, indices=2)}
+    finding = compare(first, others.get(name) or changed(first, RESUMED, digests={name: 9}), RESUMED, known)
+    finding = with_known_loss(finding, RESUMED) if name == "known loss" else finding
+    assert verdict_of({0: finding}, 1, RESUMED, "memory").outcome == "differs"
+
+
+@pytest.mark.parametrize(
+    ("lost", "outcome"), [("env.world", "equivalent"), ("env[0]", "equivalent"), ("environment", "incomplete")]
+)
+def test_an_equivalent_run_lacks_no_variable_but_its_simulator(lost, outcome):
+    again = with_errors(first := first_pass(), {RESUMED: 1})
+    assert verdict(first, again, CHANCES["the simulator in env"], lost=(lost,)).outcome == outcome
+
+
+def test_a_model_that_can_generate_but_draws_nothing_explains_nothing():
+    first = first_pass(on_gpu=True, digests=DIGESTS | {"RNG state of cuda": 1})
+    again = with_errors(first, {RESUMED: 1})
+    assert verdict(first, again, Circumstances(has_generator=True)).outcome == "differs"
+    assert verdict(first, again, Circumstances(has_engine=True)).outcome == "equivalent"
+
+
+def test_the_simulator_of_one_rank_explains_the_losses_of_all():
+    again = with_errors(first := first_pass(), {RESUMED: 1})
+    findings = {0: compare(first, again, RESUMED), 1: compare(first, again, RESUMED, CHANCES["the simulator in env"])}
+    assert verdict_of(findings, 2, RESUMED, "memory").outcome == "equivalent"
+
+
+@pytest.mark.parametrize(
+    ("errors", "change", "outcome"),
+    [
+        ({100: 0.02, 101: 0.5}, {}, "close"),
+        ({101: 0.5}, {}, "close"),
+        ({100: 0.02}, ITEM[0], "equivalent"),
+        ({100: 0.5}, {}, "differs"),
+        ({}, DRAW[0], "differs"),
+    ],
+)
+def test_another_machine_rounds_otherwise(errors, change, outcome):
+    first, again = (with_gradients(first_pass(digests=DIGESTS | {"machine": each})) for each in (1, 2))
+    assert verdict(first, changed(with_errors(again, errors), RESUMED, **change)).outcome == outcome
+
+
+def test_another_model_of_gpu_draws_other_numbers():
+    first, again = (drawing_on_gpu(machine=each, **{"model of the GPU": each}) for each in (1, 2))
+    assert "because the RNG of another model of GPU" in verdict(first, with_errors(again, {RESUMED: 1})).text
+
+
+def with_event(records, step, kind):
+    """Returns records in which a timed event comes in this step."""
+    if kind == "evaluation":
+        return changed(records, step, batches=batches_of(1, 2, loader="HeldOut 10 5 0"))
+    return {each: replace(record, timers=(float(each), float(each > step))) for each, record in records.items()}
+
+
+@pytest.mark.parametrize("kind", ["evaluation", "timer"])
+@pytest.mark.parametrize(
+    ("steps", "draws_at", "outcome"),
+    [
+        ((104, 106), 105, "equivalent"),
+        ((106, 104), 105, "equivalent"),
+        ((104, 104), 105, "differs"),
+        ((108, 110), 105, "differs"),
+        ((104, 106), None, "differs"),
+    ],
+)
+def test_what_is_due_at_a_time_may_draw_random_numbers_in_another_step(kind, steps, draws_at, outcome):
+    first, again = (with_event(first_pass(), step, kind) for step in steps)
+    again = with_errors(changed(again, draws_at, **DRAW[0]) if draws_at else again, {105: 0.5})
+    assert verdict(first, again).outcome == outcome
+
+
+@pytest.mark.parametrize("step", [RESUMED, 115])
+def test_a_loader_that_only_the_second_pass_reads_at_either_end_is_not_timed(step):
+    again = changed(with_event(first := first_pass(), step, "evaluation"), step, **DRAW[0])
+    assert verdict(first, again).outcome == "differs"
+
+
+def by_clock(seed):
+    numbers = random.Random(seed)
+    return lambda step: 1 - (step + numbers.random() / 2) / 1000
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "outcome"),
+    [
+        (by_clock(0), by_clock(1), "close"),
+        (lambda step: 1 - step / 1000, lambda step: 1 - step / 1001, "differs"),
+        (lambda step: math.cos(step / 100), lambda step: math.cos(step / 101), "differs"),
+        (lambda step: 0.9 ** (step // 3), lambda step: 0.9 ** (step // 3 - 33), "differs"),
+        (lambda step: 1 + step % 4, lambda step: 1 + (step + 1) % 4, "differs"),
+    ],
+)
+def test_a_learning_rate_may_follow_the_clock(before, now, outcome):
+    first, again = (
+        {step: replace(each, rates=(rate(step),)) for step, each in with_gradients(first_pass()).items()}
+        for rate in (before, now)
+    )
+    assert verdict(first, with_errors(again, {101: 0.01})).outcome == outcome
 
 
 def test_steps_without_a_loss_claim_no_more_than_was_compared():
@@ -228,7 +428,7 @@ def test_guesses_are_named_unless_the_repeated_steps_agree():
 def test_a_resume_without_a_variable_is_neither_identical_nor_close(errors):
     found = verdict(first := first_pass(), with_errors(first, errors), lost=("best",))
     assert found.outcome == "incomplete"
-    assert found.text == "checked 16 repeated steps: no difference yet, but the state is incomplete. Not restored: best"
+    assert found.text == "checked 16 repeated steps: no difference so far. Not restored: best"
 
 
 @pytest.mark.parametrize("again", [{}, first_pass(on_gpu=True)])
@@ -239,9 +439,12 @@ def test_a_known_loss_differs_and_blames_nothing_else(again):
     )
 
 
-def test_another_model_of_gpu_is_named_as_the_cause():
-    found = verdict(first := first_pass(), with_errors(first, {RESUMED: 1}), gpus=("A100", "H100"))
-    assert found.text.endswith("The GPU has changed from A100 to H100, and random numbers depend on its model")
+def test_a_trace_without_indices_is_read():
+    record = [RESUMED, [0.01], DIGESTS, [2.0], 1e-7, False, 1, 0.0, batches_of(1, first_number=5)]
+    body = msgspec.msgpack.encode({"run": "run", "ranks": 1, "records": [record], "gpu": "A100"})
+    (old,) = RankTrace.decode(b"seamark trace 1\n" + zlib.crc32(body).to_bytes(4, "little") + body).records
+    outcomes = [verdict({RESUMED: old}, with_batch(first_pass(), RESUMED, contents=each)).outcome for each in (1, 2)]
+    assert outcomes == ["identical", "differs"]
 
 
 def test_a_record_of_release_0_6_0_is_read():
@@ -255,7 +458,6 @@ def test_the_rank_that_differs_first_is_named():
     found = verdict_of(findings, 2, RESUMED, "disk")
     assert (found.rank, found.differs_at) == (1, 104)
     assert "on rank 1: loss 3, before 2." in found.text
-    assert "Nondeterministic GPU kernels" in found.text
 
 
 def test_ranks_without_a_trace_are_counted():

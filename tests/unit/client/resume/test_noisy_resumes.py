@@ -46,7 +46,9 @@ def verdicts(memory, monkeypatch):
     return diary.read
 
 
-def train(directory=None, *, fails_at=None, stops_at=None, harm=None, data=None, held_out=None, evaluates_at=8):
+def train(
+    directory=None, *, fails_at=None, stops_at=None, harm=None, data=None, held_out=None, evaluates_at=8, noise=0.004
+):
     """Trains with a tiny learning rate. ``harm`` gets the optimizer at the begin of the first step."""
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 2)
@@ -61,7 +63,7 @@ def train(directory=None, *, fails_at=None, stops_at=None, harm=None, data=None,
             harm(optimizer)
         model(inputs).square().mean().backward()
         unseeded = torch.Generator().manual_seed(int.from_bytes(os.urandom(7)))
-        model.weight.grad *= 1 + 0.004 * torch.randn(2, 4, generator=unseeded)
+        model.weight.grad *= 1 + noise * torch.randn(2, 4, generator=unseeded)
         optimizer.step()
         optimizer.zero_grad()
         if state.step == evaluates_at:
@@ -105,8 +107,8 @@ def test_the_state_is_compared_before_the_first_update(verdicts, tmp_path, harm,
 @pytest.mark.parametrize("step", [8, 33])
 @pytest.mark.parametrize("changed", [None, 21])
 def test_an_evaluation_is_compared_in_any_repeated_step(verdicts, step, changed):
-    fail(40, evaluates_at=step)
-    train(held_out=Rows(22, changed, has_ids=True), evaluates_at=step)
+    fail(40, evaluates_at=step, noise=0)
+    train(held_out=Rows(22, changed, has_ids=True), evaluates_at=step, noise=0)
     (verdict,) = verdicts()
     assert verdict.differs_at == (step if changed else -1)
     assert not changed or "other batches from the loader of Rows" in verdict.text
