@@ -65,7 +65,7 @@ def compare(
 ) -> Finding:
     """Compares the steps that both passes have recorded. Their other records show what is usual in this run."""
     pairs = [(first[step], again[step]) for step in sorted(first.keys() & again.keys()) if step >= resumed_from]
-    judge = StepJudge(first, resumed_from, was_deterministic=known.was_deterministic)
+    judge = StepJudge(first, resumed_from, known)
     differences = [each for before, now in pairs for each in judge.differences(before, now)]
     chance = first_chance(first, again, resumed_from, known)
     return Finding(pairs, differences, judge.noisy_at, chance, simulators=known.simulators)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 
 from seamark._engine.resume_check.batch_window import Digests, begun_loaders, loader_of, used_loaders
-from seamark._engine.resume_check.chances import follows_clock, other_generators
+from seamark._engine.resume_check.chances import Circumstances, follows_clock, other_generators
 from seamark._engine.resume_check.evidence import Difference, Proof, Subject
 from seamark._engine.resume_check.losses import LossJudge, both, is_other
 from seamark._storage.traces import (
@@ -25,12 +25,13 @@ OTHER_WEIGHTS, OTHER_OPTIMIZER = "other weights", "another optimizer state"
 
 
 class StepJudge:
-    """Compares the records of the repeated steps, in their order. The arguments are those of `LossJudge`."""
+    """Compares the records of the repeated steps, in their order. ``first`` has all records of the first pass."""
 
-    def __init__(self, first: Mapping[int, StepRecord], resumed_from: int, *, was_deterministic: bool) -> None:
+    def __init__(self, first: Mapping[int, StepRecord], resumed_from: int, known: Circumstances) -> None:
         self._first = first
         self._resumed_from = resumed_from
-        self._losses = LossJudge(first, resumed_from, was_deterministic=was_deterministic)
+        self._losses = LossJudge(first, resumed_from, was_deterministic=known.was_deterministic)
+        self._is_unseeded = bool(known.unseeded)
         self._begun: set[str] = set()
         """The loaders that have begun a pass since the snapshot. The script may have made these from its weights."""
         self._has_other_draws = False
@@ -107,8 +108,8 @@ class StepJudge:
     def _of_loaders(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
         with_other_indices = _other_loaders(before.indices, now.indices)
         for loader in with_other_indices:
-            # A sampler may draw each index only when it is needed.
-            is_drawn = self._has_other_draws and now.step != self._resumed_from
+            # A sampler may draw each index only when it is needed, or without a seed.
+            is_drawn = self._is_unseeded or (self._has_other_draws and now.step != self._resumed_from)
             proof = self._of_computed() if is_drawn or loader in self._begun else Proof.ALWAYS
             yield Difference(now.step, f"other samples from {_shown(loader)}", Subject.STATE, proof)
         indexed = used_loaders(before.indices)

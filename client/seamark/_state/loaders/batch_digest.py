@@ -34,32 +34,39 @@ def digest_of_batch(batch: object, *, reads_gpus: bool = True) -> int:
     return digest
 
 
-def digest_of_data(batch: object) -> int:
-    """Returns a checksum of the tensors and arrays that a batch has in host memory, or 0 if it has none.
-
-    Small vectors are left out, because a time stamp or an id of each sample differs between any two runs.
-    """
-    digest = 0
-    with contextlib.suppress(Exception):
-        arrays = [(array, math.prod(array.shape)) for array in _arrays(batch, VALUES)]
-        largest = max((size for _, size in arrays), default=0)
-        for array, size in arrays:
-            for piece in _pieces(array, VALUES, False) if array.ndim > 1 or size == largest else ():
-                digest = zlib.crc32(piece, digest)
-    return digest
-
-
 class TracedBatch(NamedTuple):
-    """The digest of a loop's item, and whether it covers data instead of, for example, the number of a step."""
+    """The digest of a loop's item.
+
+    Attributes:
+        has_data: whether it covers arrays instead of, for example, the number of a step.
+        has_floats: whether these have floating-point numbers, which another machine may round otherwise.
+    """
 
     digest: int = 0
     has_data: bool = False
+    has_floats: bool = False
 
     @classmethod
     def of(cls, batch: object) -> TracedBatch:
         """Digests the part of ``batch`` that is in host memory."""
-        digest = digest_of_data(batch)
-        return cls(digest or digest_of_batch(batch, reads_gpus=False), has_data=bool(digest))
+        digest = 0
+        has_floats = False
+        with contextlib.suppress(Exception):
+            for array in _data_in(batch):
+                has_floats |= "float" in str(array.dtype)
+                for piece in _pieces(array, VALUES, False):
+                    digest = zlib.crc32(piece, digest)
+        return cls(digest or digest_of_batch(batch, reads_gpus=False), bool(digest), has_floats)
+
+
+def _data_in(batch: object) -> list[Any]:
+    """Returns the tensors and arrays that a batch has in host memory.
+
+    Small vectors are left out, because a time stamp or an id of each sample differs between any two runs.
+    """
+    arrays = [(array, math.prod(array.shape)) for array in _arrays(batch, VALUES)]
+    largest = max((size for _, size in arrays), default=0)
+    return [array for array, size in arrays if array.ndim > 1 or size == largest]
 
 
 def _arrays(value: Any, room: int) -> Iterator[Any]:

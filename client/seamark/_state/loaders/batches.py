@@ -23,6 +23,7 @@ from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
 from seamark._state.loaders.passes import Passes
 from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.loaders.repeatability import Load, Variation, variation_of
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import after_same_samples
 from seamark._state.loaders.side_effects import SideEffects
@@ -40,6 +41,7 @@ from seamark._state.variables.kinds import attributes_of
 from seamark._torch.data_loader import watcher_of
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 
 COMPARED = 4
 """The minimum number of batches replayed for verification between a loader's saved state and the target position."""
@@ -66,6 +68,8 @@ class Batches[Batch]:
     """What `go_to` could not restore, as a noun phrase."""
     _resized: Position | None = None
     """The result of that conversion, if the latest `go_to` has made one."""
+    _has_same_indices = False
+    """Whether the latest fast-forwarding has reached its batch, with the same indices as far as samplers give any."""
     _is_last_unused = False
     """Whether the samples of the last batch before the wanted position are still to be used."""
 
@@ -249,16 +253,36 @@ class Batches[Batch]:
             self.restore_data = None
             restore()
             return self._return_to(wanted, on_all_ranks)
+        variation = Variation.UNEXPLAINED
+        if on_all_ranks(self._can_begin_again() and wanted.taken > 0):
+            load = functools.partial(self._load_first, wanted)
+            variation = variation_of(load, has_workers=any(found.workers.count for found in self._passes))
+            has_choice = True
         if has_choice:
             skips = may_skip and not self._keeps_batches
             is_same = reaches(wanted.taken, (near, states.get(near)), skips=skips, is_last=True)
-        if not is_same:
+        if not is_same and not self._is_harmless(variation, wanted):
             self._note_lost(f"the position of {name}")
         return False
 
     def _note_lost(self, what: str) -> None:
         self.lost = what
         note_lost(what)
+
+    def _load_first(self, wanted: Position) -> Load:
+        STEPS.is_traced = True
+        self._reaches(wanted, 1, (0, wanted.states.get(0)))
+        has_new_workers = any(found.workers.count and not found.is_persistent for found in self._passes)
+        return Load(self._position.digests.get(1, 0), self._traced[1].digest, has_new_workers)
+
+    def _is_harmless(self, variation: Variation, wanted: Position) -> bool:
+        """Whether a right run may have got these other batches too. The repeated steps then judge the resume."""
+        # At the start of an epoch, another order repeats no sample.
+        if variation is Variation.UNSEEDED and (self._has_same_indices or wanted.taken == 1):
+            SUSPECTS.add_unseeded(self._name)
+            return True
+        is_rounded = SUSPECTS.is_other_machine and self._traced[1].has_floats
+        return self._has_same_indices and (variation is Variation.STAMPS or is_rounded)
 
     def _reaches(
         self, wanted: Position, until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False
@@ -327,8 +351,10 @@ class Batches[Batch]:
                 return self._advance(resized.taken, resized)
         except StopIteration:
             is_same = not wanted.digests
+        has_arrived = until < wanted.taken or self._passes.arrive()
+        self._has_same_indices = has_arrived and self._taken == until
         self._position = self._position._replace(taken=until, total=wanted.total)
-        return (until < wanted.taken or self._passes.arrive()) and is_same
+        return has_arrived and is_same
 
     def _undo_side_effects(self) -> None:
         if self._undoes_side_effects and self._side_effects:

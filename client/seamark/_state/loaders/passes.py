@@ -201,12 +201,19 @@ class Pass:
             self._later[self.handed] = 0, self._in_this_process.states()
         self.handed += 1
         if (STEPS.is_traced or self.handed == 1) and self.is_in_order:
-            note_batch(self.kind, self.handed, batch)
+            note_batch(self.kind, self.handed, batch, self._digest_of_samples(self.handed - 1))
         if passes is None:
             self._forget_until(self.handed - REMEMBERED)
         elif self._jump:
             passes.offer_stand_in(self.kind, batch)
         return batch
+
+    def _digest_of_samples(self, number: int) -> int | None:
+        """Returns what identifies the samples of a batch, or None if the training may have chosen them."""
+        if self.can_skip:
+            return self._orders.get(number)
+        # A stream in this process may read the model, as in reinforcement learning.
+        return number if self.workers.count else None
 
     def join_taker(self, iterator: Any) -> Pass:
         """Joins the passes of the iterable that is being fetched from, unless a running loop has this pass.
@@ -253,7 +260,7 @@ class Pass:
             self._skip_if_due(iterator)
         indices = original(iterator)
         # A worker's indices are given long before the step that uses them.
-        if self.can_skip and (STEPS.is_observed or self.workers.count):
+        if self.can_skip and (STEPS.is_observed or STEPS.is_traced or self.workers.count or not self._issued):
             self._orders[self._issued] = _digest_of_indices(indices)
         self._issued += 1
         return indices

@@ -185,7 +185,7 @@ def with_batch(records, step, *, contents=1, indices=1, number=5):
     ],
 )
 def test_the_batches_that_both_passes_have_recorded_are_compared(before, now, differs):
-    text = verdict(first_pass(batches=before), first_pass(batches=now)).text
+    text = verdict(with_gradients(first_pass(batches=before)), with_gradients(first_pass(batches=now))).text
     assert ("from step 100 on: other batches from the loader of Images. " in text) == differs
 
 
@@ -310,7 +310,8 @@ def test_no_chance_explains_another_state(known, name):
     others = {"rate": changed(first, RESUMED, **RATE[0]), "indices": with_batch(first, RESUMED, indices=2)}
     finding = compare(first, others.get(name) or changed(first, RESUMED, digests={name: 9}), RESUMED, known)
     finding = with_known_loss(finding, RESUMED) if name == "known loss" else finding
-    assert verdict_of({0: finding}, 1, RESUMED, "memory").outcome == "differs"
+    may_shuffle_anew = name == "indices" and known.unseeded
+    assert verdict_of({0: finding}, 1, RESUMED, "memory").outcome == ("close" if may_shuffle_anew else "differs")
 
 
 @pytest.mark.parametrize(
@@ -440,10 +441,11 @@ def test_a_known_loss_differs_and_blames_nothing_else(again):
 
 
 def test_a_trace_without_indices_is_read():
-    record = [RESUMED, [0.01], DIGESTS, [2.0], 1e-7, False, 1, 0.0, batches_of(1, first_number=5)]
+    record = [RESUMED, [0.01], DIGESTS, [2.0], 1e-7, False, None, 0.0, batches_of(1, first_number=5)]
     body = msgspec.msgpack.encode({"run": "run", "ranks": 1, "records": [record], "gpu": "A100"})
     (old,) = RankTrace.decode(b"seamark trace 1\n" + zlib.crc32(body).to_bytes(4, "little") + body).records
-    outcomes = [verdict({RESUMED: old}, with_batch(first_pass(), RESUMED, contents=each)).outcome for each in (1, 2)]
+    agains = (with_batch(first_pass(update_at=None), RESUMED, contents=each) for each in (1, 2))
+    outcomes = [verdict({RESUMED: old}, again).outcome for again in agains]
     assert outcomes == ["identical", "differs"]
 
 
