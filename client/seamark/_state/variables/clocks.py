@@ -18,7 +18,7 @@ from seamark._state.variables.baseline import Baseline, Contents
 
 CLOCKS = (time.time, time.monotonic)
 """On Linux, ``perf_counter`` is the monotonic clock."""
-OF_A_TIME = re.compile(r"time|clock|(^|_)(t\d?|tic|start|started|begin|began|since|now)$", re.IGNORECASE)
+OF_A_TIME = re.compile(r"time|clock|(^|_)last_|(^|_)(t\d?|tic|start|started|begin|began|since|now|at|last)$", re.I)
 """Matches variable names that suggest a timestamp.
 
 The value alone is not enough: soon after boot, the monotonic clock is as small as a loss.
