@@ -1,6 +1,7 @@
 """Training loops for the tests of ``--drill``. The argument names the variant."""
 
 import gc
+import gzip
 import json
 import os
 import sys
@@ -50,8 +51,18 @@ def train_in_wrapper():
         update(model, optimizer)
 
 
+def train_with_stream():
+    """Only rank 0 has the file, and the drill would kill rank 1."""
+    with gzip.open("steps.gz" if RANK == 0 else os.devnull, "wb"):
+        train(20)
+
+
 if VARIANT == "wrapper":
     train_in_wrapper()
+elif VARIANT == "stream":
+    torch.distributed.init_process_group("gloo")
+    train_with_stream()
+    torch.distributed.destroy_process_group()
 else:
     torch.distributed.init_process_group("gloo")
     counts = [train(7)] if VARIANT == "short" else [train(20), train(21)]

@@ -14,11 +14,13 @@ import time
 from seamark._base.environment import DRILL
 from seamark._engine.pacing import NEVER
 from seamark._engine.training_run import TrainingRun
+from seamark._state.known_losses import known_obstacles
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._worker.calls.running_calls import has_used_wrapper
 from seamark._worker.connection.notices import report_drill, tell_user
+from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.stops.drill_stage import call_off_drill, is_drill_due
 from seamark._worker.stops.preemption import has_sigterm
 from seamark._worker.user_stops import is_job_interrupted
@@ -35,6 +37,13 @@ PATIENCE = 60.0
 def is_time_to_kill(steps: int, seconds: float) -> bool:
     """Returns whether the resume would repeat enough, if ``steps`` have taken ``seconds`` since the snapshot."""
     return steps >= REPEATED or (steps >= FEWEST_REPEATED and seconds >= PATIENCE)
+
+
+def _what_snapshot_lacks() -> str:
+    """Names something for which a resume would not be exact, and so might spoil a run that has had no failure."""
+    causes = [obstacle.cause for obstacle in known_obstacles()]
+    causes += [f"the state of the simulator {name}" for name in SUSPECTS.simulators]
+    return causes[0] if causes else ""
 
 
 def prepare_drill(run: TrainingRun, state: TrackedState, saved: Metadata) -> Drill | None:
@@ -88,9 +97,14 @@ class Drill:
             self._is_over = True
         if self._is_over or snapshots.confirmed_step != step:
             return False
+        if cause := _what_snapshot_lacks():
+            call_off_drill(f"snapshots lack {cause}")
+        if not on_all_ranks(is_drill_due()):
+            self._is_over = True
+            return False
         snapshots.holds.add(HOLD)
         self._held_step, self._held_at = step, time.monotonic()
-        if own_rank() == self._victim and is_drill_due():
+        if own_rank() == self._victim:
             tell_user(
                 f"drill: within {REPEATED} steps, Seamark kills rank {self._victim} on purpose. The job then resumes "
                 f"from its snapshot of step {step}, checks the repeated steps, and trains on"

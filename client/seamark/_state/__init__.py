@@ -13,7 +13,7 @@ Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, 
 ``last_bits`` compares them across hardware, and ``finite`` detects NaN and inf. During a restore, ``in_place``
 preserves tensor addresses and ``restore_check`` verifies the result. ``changes`` applies new settings to it.
 ``first_weights`` keeps the weights for code that runs again before the restore.
-``known_losses`` tells the verdict what a restore has lost.
+``census`` finds what no snapshot holds. ``known_losses`` tells the verdict what a restore has lost.
 ``logger_flush`` flushes the script's loggers before a snapshot.
 
 ``layout`` finds ranks with identical state, ``resharding`` redistributes a state to a different set of ranks, and

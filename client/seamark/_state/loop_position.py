@@ -46,6 +46,10 @@ class LoopPosition:
         """Returns the current epoch's iterator, if any. Used as ``TrackedState.epoch``."""
         return self.epoch
 
+    def takers(self) -> list[tuple[object, Any]]:
+        """Returns the iterators of ``state.data()`` with their loaders. Used as ``Census.loops``."""
+        return [(batches, batches.loader) for batches in self.loaders]
+
     def packed(self) -> PackedState:
         """Returns the loop and data positions as entries of a packed state."""
         return self.packed_epoch() | entries(

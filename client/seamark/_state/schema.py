@@ -143,8 +143,6 @@ class Metadata(TypedDict, total=False):
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     logger_steps: dict[str, int]
     """The step of the next point of each W&B run, by its id (``_auto/files/logger_steps.py``)."""
-    pool_tasks: list[str]
-    """The functions of the script that thread pools had not finished (``_auto/hooks/pool_tasks.py``)."""
     later_files: list[str]
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
     latest_files: list[str]

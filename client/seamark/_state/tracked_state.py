@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, Sampler
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._state import megatron
+from seamark._state.census.census import Census, LoopStart
 from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import from_bytes, pack, to_bytes
@@ -88,6 +89,7 @@ class TrackedState(LoopState):
         self.variables: Variables | None = None
         """The script's tracked variables; None until `keep_variables` is called."""
         self._flush_loggers = LoggerFlush(())
+        self.census = Census()
         self.unchanged = UnchangedTensors(self.state)
         self.first_weights = FirstWeights(self.state, left_out, lambda entry, name: own.unchanged.has(entry, name))
         self.step_meter = StepMeter()
@@ -127,8 +129,12 @@ class TrackedState(LoopState):
         if self.variables:
             self.variables.begin_loop()
 
-    def keep_variables(self, variables: Variables) -> None:
-        """Adds the script's changed variables to all later snapshots. Call it before the first update."""
+    def keep_variables(self, variables: Variables, start: LoopStart | None = None) -> None:
+        """Adds the script's changed variables and the census to all later snapshots. Call it before the first update.
+
+        ``start`` is needed if the loop has begun earlier.
+        """
+        self.census.begin(start or LoopStart(variables.baseline))
         state, self.variables = self.state, variables
         variables.has_whole_data_sets = endless.has_data_set_in_process
         for _, loader in variables.baseline.things((DataLoader, Sampler)):
@@ -171,7 +177,7 @@ class TrackedState(LoopState):
     @property
     def is_mid_step(self) -> bool:
         """Whether the step in progress has state that no snapshot would have."""
-        if self.first_weights.delay_snapshot:
+        if self.first_weights.delay_snapshot or self.census.puts_off_snapshot():
             return True
         return self.is_cut_short or self.gradients.are_hidden or bool(self.state.scaler_stages())
 
@@ -189,6 +195,7 @@ class TrackedState(LoopState):
         )
 
     def for_snapshot(self) -> PackedState:
+        self.census.wait_for_work()
         generators = own_rank(), world_size(), get_random_numbers()
         self._flush_loggers()
         packed = self.packed()
@@ -212,7 +219,10 @@ class TrackedState(LoopState):
             packed |= entries(begins_epoch=True)
         if self.has_drill:
             packed |= entries(has_drill=True)
-        return self.unchanged.left_out_of(packed) | self._position()
+        packed = self.unchanged.left_out_of(packed) | self._position()
+        if self.variables:
+            self.census.take(self.variables.take_for_census(), self.epoch())
+        return packed
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Raises `RestartAbort` if a saved state does not match the tracked objects. Must be called on all ranks."""

@@ -142,6 +142,7 @@ class Tracked:
         _watch_checkpoints()
         self._objects = TrackedState(objects, self._position.packed)
         self._objects.epoch = self._position.present_epoch
+        self._objects.census.loops = self._position.takers
         if problem := unsavable(self._objects.packed()):
             raise _cannot_save(problem)
         self._run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
@@ -208,7 +209,7 @@ class Tracked:
         self, items_from: Callable[[PendingState | None], Iterable[T]], site: Site, *, saves: bool
     ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
-        is_outer, lifecycle, run = not self._is_in_epochs, self._lifecycle, self._run
+        is_outer, lifecycle = not self._is_in_epochs, self._lifecycle
         with self._running(is_outer=is_outer):
             saved = lifecycle.pending
             if saved and (self._position.place.outer, self._position.place.inner) < (
@@ -225,10 +226,6 @@ class Tracked:
                 lifecycle.step_begins()
                 yield item
                 lifecycle.step_ended()
-                if run.step == run.first_step + 1 and self._objects.variables:
-                    own = [self._position.epoch, *self._position.loaders]
-                    but = [id(batches.loader) for batches in own if batches]
-                    self._objects.variables.name_iterators(but, "take batches from state.data() or state.epoch()")
             if self.step == first and saved and saves and is_outer:
                 self._name_end(f"{self.step} steps")
             if self.step > first:

@@ -91,6 +91,7 @@ def test_two_loops_get_one_drill_which_leaves_the_failure_rate_alone(tmp_path: P
         ("short", ["--auto-resume"], "the job has ended without its drill"),
         ("two loops", [], "the job has ended without its drill"),
         ("internal error", ["--auto-resume"], "there is no drill, because the run is not protected"),
+        ("stream", ["--auto-resume"], "there is no drill, because snapshots lack the file steps.gz"),
         ("wrapper", [], "there is no drill, because the script uses seamark.Wrapper"),
     ],
 )

@@ -76,15 +76,14 @@ def test_a_shard_that_is_gone_is_named(trial, tmp_path: Path, program: Path, way
     assert "identical" not in read(out)
 
 
-@pytest.mark.parametrize(
-    ("way", "name"), [("uncounted", "held_out['a']"), ("prefetcher_in_slices", "prefetcher.batches")]
-)
-def test_an_uncounted_generator_is_named_before_and_after_a_kill(trial, tmp_path: Path, program: Path, way, name):
-    out = tmp_path / "out"
+@pytest.mark.parametrize(("way", "name"), [("uncounted", "held_out['a']"), ("prefetcher_in_slices", "batches")])
+def test_an_uncounted_generator_is_named_before_a_kill_and_changes_no_batch(trial, tmp_path, program, way, name):
+    plain, out = tmp_path / "plain", tmp_path / "out"
+    assert trial(plain, program, way, "plain", resumes=False) == 0
     assert trial(out, program, way, "plain", kill_at=27) == KILLED
-    assert f"a snapshot does not have the position of {name}" in read(out)
+    assert name in read(out).partition("the position of")[2]
     assert trial(out, program, way, "plain") == 0
-    assert name in read(out).partition("Not restored: ")[2]
+    assert read(out, "result") == read(plain, "result"), read(out)
 
 
 STREAMS = """\

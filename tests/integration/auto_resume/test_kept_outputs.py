@@ -214,39 +214,6 @@ def test_a_step_that_reads_what_an_attempt_without_a_snapshot_has_written_is_nam
     assert said(out, "a repeated step has read n,")
 
 
-SAVES = """
-def save(epoch):
-    torch.save(epoch, f'{epoch}.tmp')
-    has_begun.set()
-    if epoch == 0 and 'STUCK' in os.environ:
-        time.sleep(1000)
-    os.rename(f'{epoch}.tmp', f'{epoch}.pt')
-has_begun = threading.Event()
-"""
-
-
-@pytest.mark.parametrize("is_stuck", [False, True])
-def test_only_a_write_that_a_thread_has_not_finished_is_named(trial, tmp_path, script, is_stuck):
-    start = "(t := threading.Thread(target=save, args=(epoch,))).start(); has_begun.wait()"
-    write(script, SAVES, end=f"{start}; 'STUCK' in os.environ or t.join()")
-    out = tmp_path / "run"
-    assert trial(out, script, kill_at=13, variables={"STUCK": "1"} if is_stuck else {}) == KILLED
-    assert trial(out, script) == 0
-    assert said(out, "a thread of the script was writing 0.tmp") == is_stuck
-    assert said(out, "a thread") == is_stuck
-
-
-def test_a_write_that_a_thread_finishes_while_its_process_exits_is_not_named(trial, tmp_path, script):
-    save = "def save(): torch.save(0, 'a.tmp'); begun.set(); threading.main_thread().join(); os.rename('a.tmp', 'a')"
-    start = "epoch or (threading.Thread(target=save).start(), begun.wait())"
-    fails = "'FAILS' in os.environ and (epoch, step) == (1, 2) and 1 / 0"
-    write(script, f"begun = threading.Event()\n{save}", step=fails, end=start)
-    out = tmp_path / "run"
-    assert [trial(out, script, variables={"FAILS": "1"}), trial(out, script)] == [1, 0]
-    assert (out / "a").exists()
-    assert not said(out, "a thread")
-
-
 def test_a_later_job_restores_an_array_from_the_checkpoint(trial, tmp_path, script):
     write(script, OUT + "a = numpy.memmap('a.dat', float, 'w+', shape=4)", step="a[step] += total")
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0

@@ -192,13 +192,6 @@ def test_gradients_without_updates_are_no_training(trial, tmp_path, script):
     assert not notes(tmp_path)
 
 
-def test_a_compiled_simulator_is_named_before_a_failure(trial, tmp_path, script):
-    game = "class Game:\n    step = reset = print\nmodel.game = Game()\nmodel.game.world = ctypes.c_void_p()"
-    install(script, textwrap.dedent(LOOP) + game)
-    assert trial(tmp_path, script, kill_at=5) == KILLED
-    assert "model.game.world, whose state is in compiled code" in read(tmp_path)
-
-
 def test_the_cache_is_outside_of_the_package_and_follows_edits_and_damage(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr("sys.dont_write_bytecode", False)

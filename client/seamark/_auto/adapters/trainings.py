@@ -18,7 +18,7 @@ from seamark._auto.adapters.leaks import escape_leak
 from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
 from seamark._auto.files import spelling
-from seamark._auto.hooks import compiling, loggers, pool_tasks
+from seamark._auto.hooks import compiling, loggers
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import RESUMED, DamagedRecord, Note, TrainingStarted, only, read_events
@@ -76,12 +76,11 @@ def name_protected(what: str) -> None:
 
 
 def packed_files(script: ScriptRun) -> PackedState:
-    """Returns the snapshot entries for the script's files, its unfinished tasks, and the time."""
-    tasks = pool_tasks.unfinished()
+    """Returns the snapshot entries for the script's files, and the time."""
     files = script.outputs.at_snapshot()
     compiling.suggest_option(script)
     script.record.catch_up()
-    return entries(**files) | entries(taken_at=time.time(), pool_tasks=tasks)
+    return entries(**files) | entries(taken_at=time.time())
 
 
 class RecordedTraining(TrainerRecord):
@@ -168,6 +167,7 @@ class RecordedTraining(TrainerRecord):
         """Records the fingerprint. Raises RestartAbort if the saved state belongs to another run."""
         script = self._script
         script.cancel_at_exit(run.save_canceller)
+        state.census.streams = script.outputs.writers.streams.openings
         self._first_settings = state.state.settings.first
         self._is_of_parent = run.is_of_parent
         if has_state and self._event.loop[0] and self._saved is None:
@@ -333,7 +333,6 @@ class RecordedTraining(TrainerRecord):
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
         script = self._script
         number = self._event.number
-        pool_tasks.name_lost(saved.get("pool_tasks", ()) if saved else ())
         if not self.is_last_saved:
             script.repeat_steps(saved or {})
             return

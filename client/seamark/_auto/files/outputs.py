@@ -228,7 +228,7 @@ class Outputs:
             # A trainer decides by itself which of its checkpoints and tables it writes again.
             plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
             later = {path for path in plain if later.isdisjoint(ancestors(path))}
-        self.hidden.hide((later | carried) - set(self.writers.threads.earlier), markers)
+        self.hidden.hide(later | carried, markers)
 
     def start_over(self, *, is_protected: bool, is_custom_loop: bool) -> None:
         """Resets the logs. Call it when the replay has ended without a state, or in an unprotected loop."""
@@ -383,7 +383,7 @@ class Outputs:
         """Records a write."""
         phase = self.position.phase
         stage = self.position.stage
-        self.writers.after_write(path, kind, is_new=is_new, is_renamed=is_renamed)
+        self.writers.after_write(path, kind, is_new=is_new)
         if kind == "checkpoint" and phase in IN_LOOP:
             script_files.note_checkpoint(path)
         if kind == "checkpoint" or (kind == "text" and (not stage or self.is_own(path))):

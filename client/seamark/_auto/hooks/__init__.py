@@ -4,6 +4,4 @@ file_hooks    Python's and torch's file functions
 native_hooks  SQLite, h5py and Parquet
 own_saves     removes Seamark's checkpoints if the script's own save needs their room
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs
-pool_tasks    names the tasks of thread pools that a snapshot has not waited for
-compiling     restores the compilers' caches before their first use, or suggests ``--keep-compile-cache``
 """

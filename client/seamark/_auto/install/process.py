@@ -15,7 +15,7 @@ import sys
 
 from seamark._auto.adapters.attaching import attach
 from seamark._auto.adapters.found_trainings import tell_that_nothing_is_found
-from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks, pool_tasks
+from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks
 from seamark._auto.install.script import watch_processes
 from seamark._auto.install.seeding import seed_as_at_first
 from seamark._auto.loops import importing, loop_hooks
@@ -57,7 +57,6 @@ def install_hooks() -> None:
     compiling.install()
     loggers.install()
     native_hooks.install()
-    pool_tasks.install()
     script_handlers.install()
     atexit.register(_at_exit, os.getpid())
 

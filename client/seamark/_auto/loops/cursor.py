@@ -17,7 +17,6 @@ from seamark._auto.adapters.attaching import Unsupported, refuse
 from seamark._auto.adapters.trainings import RecordedTraining, name_protected, packed_files
 from seamark._auto.loops import time_stamps
 from seamark._auto.loops.iterators import ScriptIterators
-from seamark._auto.loops.lent import started_generators_in
 from seamark._auto.loops.level import Level, Saved
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
@@ -26,13 +25,12 @@ from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
 from seamark._base.shown_paths import shown_path
 from seamark._engine.lifecycle import Lifecycle
-from seamark._engine.pacing import NEVER
+from seamark._state.census.iterators import Taker
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.first_weights import Stretch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
-from seamark._state.variables.variables import UNCOUNTED
 from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import timed
 from seamark._worker.calls.running_calls import why_no_rank
@@ -67,8 +65,7 @@ class Cursor:
         if self.by_hand and self.state.state.is_sharded:
             raise Unsupported("it updates a sharded model without a torch.optim.Optimizer")
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
-        if self.state.variables:
-            self.state.variables.in_loops = functools.partial(_ids_in_loops, levels)
+        self.state.census.loops = functools.partial(_headers_of, levels)
         self._is_of_earlier_run = False
         time_stamps.record(script, self.start.baseline, outermost.key)
 
@@ -84,9 +81,7 @@ class Cursor:
                 raise does_not_fit(record.directory, "it was not saved by a custom loop under --auto-resume")
 
         built = self.start.built | built
-        lifecycle.find_state(
-            self.state, max_overhead=max_overhead, built=built, check=check, duties=[self._name_iterators]
-        )
+        lifecycle.find_state(self.state, max_overhead=max_overhead, built=built, check=check)
         self._is_of_earlier_run = lifecycle.pending is not None and lifecycle.run.continues_earlier_run
         lifecycle.expect_epochs()
         lifecycle.loop_entered()
@@ -160,16 +155,6 @@ class Cursor:
             return self.state.variables.small(looks=looks) if self.state.variables else None
         return None
 
-    def _name_iterators(self, step: int) -> int:
-        """A duty that warns of untracked iterators after 2, 4, 8, ... steps, since an evaluation's may begin late."""
-        first_step = self._lifecycle.run.first_step
-        if not self.state.variables:
-            return NEVER
-        if (done := step - first_step) > 1 and done.bit_count() == 1:
-            with contained():
-                self.state.variables.name_iterators(_ids_in_loops(self._levels), UNCOUNTED)
-        return first_step + (1 << done.bit_length())
-
     # --- seeking a position --------------------------------------------------------------------------------
 
     def seek(self, level: Level) -> list[Any]:
@@ -215,11 +200,9 @@ class Cursor:
             pending.go_back_to_variables(variables)
 
 
-def _ids_in_loops(levels: Sequence[Level]) -> list[int]:
-    """Returns the ids of the iterables in the headers of the running loops, and of the generators inside of these."""
-    values = [vars(level.source).get("value") for level in levels]
-    inner = (each for value in values if isinstance(value, Iterator) for each in started_generators_in(value))
-    return list(map(id, (*values, *inner)))
+def _headers_of(levels: Sequence[Level]) -> list[Taker]:
+    """Returns the running loops, each with the iterable in its header."""
+    return [(level, vars(level.source).get("value")) for level in levels]
 
 
 def missed_inner_loop(script: ScriptRun, level: Level) -> RestartAbort:

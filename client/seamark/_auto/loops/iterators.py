@@ -19,7 +19,8 @@ from typing import Any
 from seamark._auto.loops.container_iterators import ITERATORS, is_container, source_and_position
 from seamark._auto.loops.followed import FollowedIterator, is_stateful_loader
 from seamark._auto.loops.generator_calls import arguments_of, call_of, is_same_function
-from seamark._auto.loops.lent import name_uncounted, started_generators_in
+from seamark._auto.loops.lent import note_rewrapped, started_generators_in
+from seamark._state.census.iterators import Taker, iterator_in
 from seamark._state.loaders import replay
 from seamark._state.loaders.passes import REMEMBERED, Pass, Passes, taking_passes
 from seamark._state.loaders.process_loaders import keep_workers
@@ -32,7 +33,7 @@ from seamark._worker.activity.steps import STEPS
 IsOld = Callable[[Any], object]
 
 MOST_ITERATORS = 64
-"""The maximum number of iterators tracked at once. ``Variables`` warns about any others."""
+"""The maximum number of iterators tracked at once. The census finds any others."""
 BUSY = 64
 """The number of items per step beyond which an iterator's items are only counted."""
 QUICK_BYTES = 1 << 20
@@ -40,7 +41,7 @@ QUICK_BYTES = 1 << 20
 
 
 class ScriptIterators:
-    """Tracks the iterators that the script uses in this process. Implements ``Iterators`` for ``Variables``."""
+    """Tracks the iterators that the script uses in this process. Implements ``Iterators`` and ``Counter``."""
 
     def __init__(self) -> None:
         self._followed: dict[int, FollowedIterator] = {}
@@ -50,7 +51,10 @@ class ScriptIterators:
         """For each generator inside of another iterable, the passes of the first one that has taken an item."""
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls ``iter`` or ``next`` for the script, and tracks the iterator's position."""
+        """Calls ``iter``, ``next`` or a bound ``__next__`` for the script, and tracks the iterator's position."""
+        if not arguments:
+            iterator = iterator_in(function)
+            return function() if iterator is None else self.call(builtins.next, iterator)
         first, *others = arguments
         followed = self._followed.get(id(first))
         if followed is None and id(first) in self._of_containers and type(first) in ITERATORS:
@@ -207,13 +211,17 @@ class ScriptIterators:
         # Any other loader may have a dataset that is too large to save.
         return found.loader if _has_old_dataset(found.loader, is_old) else None
 
-    def covered(self) -> list[int]:
-        """Returns the ids of the generators inside of other iterators. See ``Iterators``."""
-        outer = (followed.value for followed in list(self._followed.values()))
-        inner = (each for iterator in outer for each in started_generators_in(iterator))
+    def has(self, iterator: Any) -> bool:
+        """Whether a resume brings an iterator to its position. See ``Counter``."""
+        if watcher_of(iterator) or id(iterator) in self.ids():
+            return True
         # The position of a later iterable begins in the middle of the generator.
-        taken = (generator for generator, taker in self._first_takers.items() if taker() is not None)
-        return list(map(id, (*taken, *inner)))
+        taker = self._first_takers.get(iterator) if type(iterator) is GeneratorType else None
+        return taker is not None and taker() is not None
+
+    def takers(self) -> list[Taker]:
+        """Returns the tracked iterators with their entries. See ``Counter``."""
+        return [(followed, followed.value) for followed in list(self._followed.values())]
 
     def is_made_again(self, iterator: Any) -> bool:
         """Whether `go_to` makes another iterator from the source of this one. See ``Iterators``."""
@@ -280,11 +288,11 @@ class ScriptIterators:
 
 
 def _check_count(followed: FollowedIterator, is_old: IsOld) -> None:
-    """Warns of the setup's generators that have yielded items to an iterator which the loop has made."""
+    """Reports the setup's generators that have yielded items to an iterator which the loop has made."""
     if not is_old(followed.value):
-        name_uncounted(inner() for inner in followed.inner if is_old(inner()))
+        note_rewrapped(inner() for inner in followed.inner if is_old(inner()))
     elif followed.is_miscounted:
-        name_uncounted([followed.value])
+        note_rewrapped([followed.value])
 
 
 def _has_old_dataset(loader: Any, is_old: IsOld) -> bool:

@@ -13,9 +13,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from seamark._auto.loops.followed import FollowedIterator
+from seamark._base.ladder import Obstacle, Rung
+from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.wrappers import WithOwnPosition
 from seamark._state.schema import Position
-from seamark._worker.connection.notices import tell_user
 
 SavedLoan = tuple[int, tuple[Any, ...]]
 """The number of items that a loop has taken from an iterator, and the fields of that iterator's position."""
@@ -109,12 +110,9 @@ def started_generators_in(wrapper: Any) -> list[Any]:
     return [each for each in found[1:] if inspect.isgenerator(each) and each.gi_suspended]
 
 
-def name_uncounted(iterators: Iterable[Any]) -> None:
-    """Tells the user that a failure loses the position of these iterators, whose items a wrapper takes unseen."""
+def note_rewrapped(iterators: Iterable[Any]) -> None:
+    """Reports iterators of the setup whose items a later wrapper takes. Its position lacks the earlier items."""
     for iterator in iterators:
         name = getattr(iterator, "__qualname__", type(iterator).__name__)
-        tell_user(
-            f"a snapshot does not have the position of the generator {name}, because a wrapper that the loop makes "
-            "anew takes its items. So after a failure it begins again: make the wrapper once, before the loop, and "
-            "take the batches with next() or islice()"
-        )
+        cause = f"the position of the generator {name}, whose items go through a wrapper that the loop makes anew"
+        note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=True))

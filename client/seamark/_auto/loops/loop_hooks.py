@@ -88,7 +88,7 @@ def before_header() -> Callable[[Any], Iterable[Any]]:
 
 
 def call(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls the function that the script names ``iter`` or ``next``, tracking the iterator's position if needed."""
+    """Calls what the script names ``iter``, ``next`` or ``__next__``, tracking the iterator's position if needed."""
     # This may run at every step, so it does not call _is_script.
     if is_compiling() or _tracker is None or not (_tracker.levels or function is iter):
         return function(*arguments)
@@ -127,10 +127,13 @@ def tracker() -> Tracker:
     global _tracker
     if _tracker is None:
         from seamark._auto.loops.tracker import Tracker
+        from seamark._state.census import handovers
         from seamark._worker.activity.updates import UPDATES
 
         run = current_run()
         assert run is not None
+        # The census begins at the first update, when the first step has taken its batch already.
+        handovers.install()
         _tracker = Tracker(run, cold, sites, optimizers, _backward_hook, _script)
         UPDATES.listen(_tracker.on_optimizer_step, in_compiled_code=True)
     return _tracker

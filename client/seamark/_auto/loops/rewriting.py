@@ -10,8 +10,8 @@
 
 So the script's own frame evaluates ``E``, unless the loop is fast-forwarded (see ``headers``). ``while C`` becomes such
 a loop without end, whose body begins with ``if not C: break``. ``iter(x)`` and ``next(x)`` become
-``hooks.call(iter, x)`` and ``hooks.call(next, x)``. A variable from which a loop's header or ``islice`` takes items
-passes through ``hooks.lend``.
+``hooks.call(iter, x)`` and ``hooks.call(next, x)``, and ``x.__next__()`` becomes ``hooks.call(x.__next__)``. A variable
+from which a loop's header or ``islice`` takes items passes through ``hooks.lend``.
 
 A loop that is left alone is still correct, and gets no snapshots of its own.
 """
@@ -137,7 +137,7 @@ class _Rewriter(ast.NodeTransformer):
             node.args[0], self.has_changed = _lent(node.args[0], ""), True
         first = next(iter(node.args), None)
         is_iter = getattr(node.func, "id", "") == "iter" and not node.keywords
-        if not (is_iter or _is_kept_next(node)) or first is None or isinstance(first, ast.Starred):
+        if not ((is_iter and first is not None) or _is_kept_next(node)) or isinstance(first, ast.Starred):
             return node
         self.has_changed = True
         hooked: ast.AST = _at(ast.Call(_hook("call"), [node.func, *node.args], []), node)
@@ -212,6 +212,8 @@ def _yields_items(function: ast.FunctionDef) -> bool:
 
 def _is_kept_next(call: ast.Call) -> bool:
     """Whether ``call`` is ``next`` of a variable. In ``next(model.parameters())``, no iterator outlives the call."""
+    if isinstance(call.func, ast.Attribute) and call.func.attr == "__next__":
+        return isinstance(call.func.value, _VARIABLES) and not call.args and not call.keywords
     is_next = getattr(call.func, "id", "") == "next" and not call.keywords
     return is_next and bool(call.args) and isinstance(call.args[0], _VARIABLES)
 

@@ -18,6 +18,7 @@ from seamark._auto.deepspeed import custom_loop as deepspeed
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.run.script_run import ScriptRun
 from seamark._state import megatron
+from seamark._state.census.census import LoopStart
 from seamark._state.changes import Setup
 from seamark._state.settings import Settings
 from seamark._state.tracked_state import TrackedState, unsavable
@@ -44,6 +45,7 @@ class Start:
     def __init__(self, run: ScriptRun, optimizers: Collection[Any]) -> None:
         self.at, self.scopes = time.time(), Scopes()
         self.baseline = Baseline(self.scopes, deepspeed.loader_parts(), deepspeed.internals())
+        self._for_census = LoopStart(self.baseline)
         self._earlier = weakref.WeakValueDictionary({id(optimizer): optimizer for optimizer in optimizers})
         models = self._models()
         self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
@@ -93,7 +95,8 @@ class Start:
         state.state.settings = self._settings or state.state.settings
         state.setup, state.gradients.updates_in_each_step = self._setup, True
         state.unchanged = UnchangedTensors(state.state, self.frozen)
-        state.keep_variables(Variables(self.baseline, iterators))
+        state.census.counter = iterators
+        state.keep_variables(Variables(self.baseline, iterators), self._for_census)
         return state
 
     def _named(self, kind: type) -> dict[str, Any]:

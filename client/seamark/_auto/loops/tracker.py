@@ -28,7 +28,7 @@ from seamark._auto.loops import headers, time_stamps, unseen_updates
 from seamark._auto.loops.cursor import Cursor, does_not_fit_script, missed_inner_loop
 from seamark._auto.loops.discovery import Discovery
 from seamark._auto.loops.iterators import ScriptIterators
-from seamark._auto.loops.lent import LentIterator, name_uncounted, started_generators_in
+from seamark._auto.loops.lent import LentIterator, note_rewrapped, started_generators_in
 from seamark._auto.loops.level import Level
 from seamark._auto.loops.loop_end import save_final_state
 from seamark._auto.loops.meeting import Meeting
@@ -159,7 +159,7 @@ class Tracker:
                 iterations.close()
                 raise
             if self._cursor:
-                name_uncounted(each for each in started_generators_in(iterator) if self._is_older(each, level))
+                note_rewrapped(each for each in started_generators_in(iterator) if self._is_older(each, level))
             next(iterations)
             return _chained(iterations, parts)
 

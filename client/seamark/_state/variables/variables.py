@@ -5,10 +5,9 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
-import inspect
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -32,13 +31,12 @@ from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.data_loader import watcher_of
 from seamark._torch.tensors import has_memory, is_sharded, local
-from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.connection.notices import some
 from seamark._worker.errors.suspects import SUSPECTS
 
 GATHERED_BYTES = 16 << 20
 """The total bytes of variable tensors that may differ by rank before each rank needs its own checkpoint file."""
 CURE = "If the result depends on that, keep it in tensors, arrays or containers of plain data"
-UNCOUNTED = "only the items that the script takes with next(), islice() or a for statement are counted"
 
 
 class Iterators(Protocol):
@@ -52,9 +50,6 @@ class Iterators(Protocol):
 
     def quick_position_of(self, iterator: Any, is_old: Callable[[Any], object]) -> tuple[Any, Any] | None:
         """Like `position_of`, but None unless the position is quick to save and to restore."""
-
-    def covered(self) -> Collection[int]:
-        """Returns the ids of the generators whose items another iterator takes, and takes again in a new process."""
 
     def is_made_again(self, iterator: Any) -> bool:
         """Whether a new process makes another iterator in place of this one, and so has to assign it."""
@@ -70,7 +65,6 @@ class Variables:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         restored_names: the variables, attributes and items that the latest `load` has restored.
-        in_loops: returns the ids of the iterators whose items the running loops are taking.
         keeps_constants: whether the script may have been edited, so that its constants are not restored.
         kept_constants: the name, saved value and present value of each constant that differs for that reason.
     """
@@ -80,20 +74,16 @@ class Variables:
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.clocks = ClockReadings(baseline)
         self.restored_names: tuple[str, ...] = ()
-        self.in_loops: Callable[[], Collection[int]] = tuple
         self.keeps_constants = False
         self.kept_constants: dict[tuple[str, Any, Any], None] = {}
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
-        self._named: set[str] = set()
         self._lost: list[str] = []
         self._passes: set[int] = set()
         """The ids of the baseline's iterators over DataLoaders."""
-        self._generators: list[Node] = []
-        """The baseline's generators, other than those of datasets."""
         self._files: dict[Node, int | None] = {}
         """The baseline's input files, with their first positions."""
-        self._simulators: tuple[str, ...] = ()
+        self._for_census: list[tuple[Path, Any]] = []
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """The numeric values at the start of the loop in the original process, keyed by path and part."""
 
@@ -110,21 +100,10 @@ class Variables:
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
         self._passes = {id(node.get()) for node in nodes if watcher_of(node.get())}
-        self._generators = [node for node in nodes if inspect.isgenerator(node.get()) and not node.is_data_set]
         # What a dataset reads is a part of its loader's position, and its workers share the file's offset.
         inputs = [node for node in nodes if not node.is_data_set and kinds.is_input(node.get())]
         files = [node for node in inputs if input_files.is_input_file(node.get())]
         self._files = {node: input_files.position_in(node.get()) for node in files}
-        _suspect_inputs(node.path for node in inputs if node not in self._files and not _is_simulator(node))
-        if names := tuple(dict.fromkeys(shown(node.path) for node in nodes if _is_simulator(node))):
-            tell_user(
-                f"snapshots can't contain {some(names, ', ')}, whose state is in compiled code or another process. "
-                "After a failure the weights are restored, but that environment begins again, as do the logs of its "
-                "processes. So the result differs from that of an undisturbed run",
-                names,
-            )
-            SUSPECTS.add_possible(names, "the state of this environment is not saved")
-            self._simulators = names
 
     def begin_loop(self) -> None:
         """Refreshes the weight addresses, because the script may have moved its models."""
@@ -135,7 +114,7 @@ class Variables:
     def packed(self, kept: Callable[[], Iterable[torch.Tensor]]) -> PackedState:
         """Returns the snapshot entries for the variables. ``kept`` returns the tensors that other objects save."""
         writer = self._write(WHOLE, kept, looks=True)
-        _suspect_inputs(writer.inputs)
+        self._for_census = writer.for_census
         self._note_obstacles(writer)
         saved, large, room = writer.result(self._parts_of_optimizers()), {}, GATHERED_BYTES
         leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
@@ -150,11 +129,15 @@ class Variables:
                 GROWTH.measure(shown(path), size, functools.partial(self._is_unbounded, path, thing))
         if growing := [name for name in sorted(GROWTH.named) if not leave_out.left_out().covers(name)]:
             saved["growing"] = growing
-        if uncounted := self._uncounted():
-            saved["uncounted"] = uncounted
         if clocks := self.clocks.packed():
             saved["clocks"] = clocks
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
+
+    def take_for_census(self) -> list[tuple[Path, Any]]:
+        """Returns ``VariableWriter.for_census`` of the latest `packed` once, to keep no object alive."""
+        found = self._for_census
+        self._for_census = []
+        return found
 
     def small(self, *, looks: bool = True) -> dict[str, Any]:
         """Captures only the small changed values, for the code around a loop that runs again on resume.
@@ -287,13 +270,10 @@ class Variables:
         if (saved := self._to_restore(state)) is None:
             load_objects()
             return
-        for name in self._simulators:
-            note_lost(name)
         SUSPECTS.add_lost(saved.get("left_out", ()), leave_out.REASON)
         # The run may fail again before its next snapshot, because a misspelled name has left nothing out.
         leave_out.left_out().used.update(saved.get("left_out", ()))
         leave_out.left_out().name_unused(self.baseline, map(id, self._weights))
-        SUSPECTS.add_lost(saved.get("uncounted", ()), f"the generator begins again: {UNCOUNTED}")
         GROWTH.named.update(saved.get("growing", ()))
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
@@ -461,48 +441,13 @@ class Variables:
 
     # --- what is not kept ----------------------------------------------------------------------------------
 
-    def _uncounted(self) -> list[str]:
-        """Returns the names of the baseline's generators that have yielded uncounted items, and warns of them."""
-        started = [node for node in self._generators if (found := node.get()) and found.gi_suspended]
-        if not started or self.iterators is None:
-            return []
-        known = {*self.iterators.covered(), *self.in_loops()}
-        paths = (node.path for node in started if id(node.get()) not in known and not self._position_of(node.get()))
-        names = [shown(path) for path in paths if not leave_out.left_out().covers_path(path)]
-        for name in names:
-            tell_user(
-                f"a snapshot does not have the position of {name}, so after a failure it begins again: {UNCOUNTED}"
-            )
-        return names
-
-    def name_iterators(self, but: Collection[int], cure: str) -> None:
-        """Warns about variables that hold an iterator whose position is not saved, except for the ids in ``but``.
-
-        If the script's iterators are followed, generators are left to each snapshot, which sees if they have started.
-        """
-        iterators = {
-            name: thing
-            for variables in self.baseline.variables().values()
-            for name, thing in variables.items()
-            if self.baseline.node_of(thing) and id(thing) not in but and kinds.kind_of(thing) is Kind.ITERATOR
-            if not (self.iterators and watcher_of(thing)) and not self._position_of(thing)
-            if not kinds.restarts_at_iter(thing)
-            if not inspect.isgenerator(thing) or (thing.gi_frame and not self.iterators)
-        }
-        SUSPECTS.add_possible(iterators, f"snapshots don't contain the position of this iterator: {cure}")
-        for name in iterators.keys() - self._named:
-            if not _may_restart_at_iter(iterators[name]):
-                self._named.add(name)
-                event = f"a snapshot does not have the position of {name}, so after a failure it begins again"
-                condition = f"if the script has used {name} by now, " if self.iterators else ""
-                tell_user(f"{condition}{event}: {cure}")
-
     def _note_obstacles(self, writer: VariableWriter) -> None:
         """Reports the script's data that a snapshot lacks, and what it may lack."""
         for path, what in writer.unsaved_data.items():
             if is_scripts_own(self.baseline, path):
                 # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
                 note_obstacle(Obstacle(f"{what} in {shown(path)}", Rung.REPLAY, is_certain=False))
+        SUSPECTS.add_possible(map(shown, writer.inputs), "snapshots don't contain the position in this file")
         unread = (shown(self.baseline.nodes[number].path) for number in self.baseline.watches.unread())
         SUSPECTS.add_possible(unread, "it is so large that not every snapshot reads all of it to find a first change")
 
@@ -512,27 +457,6 @@ def _is_other_number(before: float, now: object) -> bool:
     if not isinstance(now, int | float) or repr(before) == repr(now):
         return False
     return not isinstance(now, float) or not (math.isclose(before, now, rel_tol=1e-4) or 1e9 < now <= time.time())
-
-
-def _suspect_inputs(paths: Iterable[Path]) -> None:
-    SUSPECTS.add_possible(
-        map(shown, paths),
-        "snapshots don't contain the position of a queue, a pipe, or a text file that is compressed and iterated or "
-        "that another thread may read. If the loop's body takes data from there, a failure can change the result",
-    )
-
-
-def _may_restart_at_iter(iterator: object) -> bool:
-    """Whether an iterator's ``__iter__`` does more than return it, and so may begin a new pass, as in Keras."""
-    method = inspect.getattr_static(type(iterator), "__iter__", None)
-    return inspect.isfunction(method) and bool(method.__code__.co_names)
-
-
-def _is_simulator(node: Node) -> bool:
-    """Whether ``node`` is a compiled object or pipe that is an RL environment or at most two levels inside one."""
-    owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
-    is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
-    return is_inside and node.get() is not None and (kinds.is_compiled(node.get()) or kinds.is_input(node.get()))
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -26,8 +26,7 @@ shared   only if a node is a part of an optimizer's state: by its number, the op
 =======  =====================================================================================================
 
 With ``SEAMARK_LEAVE_OUT``, the key "left_out" has the names that the result lacks for that reason. A snapshot's key
-"growing" has the names of the variables that grow without bound, and "uncounted" those of generators that lack a
-position.
+"growing" has the names of the variables that grow without bound.
 """
 
 from __future__ import annotations
@@ -111,7 +110,8 @@ class VariableWriter:
         unsaved_data: maps the path of each value that is too large, or is a container of the baseline with an
             object that can't be saved, to a noun phrase for what is missing.
         sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
-        inputs: the paths of variables that refer to a queue, a pipe or an input file whose position is not saved.
+        inputs: the paths of the baseline's input files whose position is not saved.
+        for_census: the objects of the process and the iterators without a position, each with its path.
     """
 
     def __init__(self, baseline: Baseline, others: Others, room: Budget = WHOLE) -> None:
@@ -134,6 +134,7 @@ class VariableWriter:
         self.unsaved_data: dict[Path, str] = {}
         self.sizes: dict[Path, tuple[int, Any]] = {}
         self.inputs: list[Path] = []
+        self.for_census: list[tuple[Path, Any]] = []
 
     def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
         """Returns everything added so far. ``of_optimizers`` yields the path and object of optimizer state entries."""
@@ -331,9 +332,7 @@ class VariableWriter:
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)
         if is_of_process or self._baseline.is_closed(thing):
-            # What a data set reads is a part of its loader's position.
-            if not self._is_in_data_set and kinds.is_input(thing):
-                self.inputs.append(self._path)
+            self._leave_to_census(thing)
             return NOT_NEEDED
         if (watcher := data_loader.watcher_of(thing)) and watcher.is_in_snapshots:
             return NOT_NEEDED
@@ -342,6 +341,7 @@ class VariableWriter:
         if kind is Kind.CLOSED and not is_subclass:
             return self._left(thing)
         if kind is Kind.ITERATOR and position is None:
+            self._leave_to_census(thing)
             return "left", 0
         number = len(self.nodes)
         self._written[id(thing)] = number, thing
@@ -358,6 +358,11 @@ class VariableWriter:
         else:
             self.nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
         return "new", number
+
+    def _leave_to_census(self, thing: Any) -> None:
+        # What a data set reads is a part of its loader's position.
+        if not self._is_in_data_set:
+            self.for_census.append((self._path, thing))
 
     def _node_of_input(self, thing: Any, kind: Kind) -> tuple[Any, ...] | None:
         if kind is not Kind.OF_PROCESS or self._baseline.is_closed(thing):

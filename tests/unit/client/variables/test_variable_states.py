@@ -10,11 +10,8 @@ import copy
 import dataclasses
 import datetime
 import enum
-import multiprocessing
-import queue
 import random
 import sys
-import threading
 import types
 import uuid
 from pathlib import Path
@@ -27,9 +24,6 @@ from torch import nn
 from seamark._base.exceptions import RestartAbort
 from seamark._state.schema import LARGE_VARIABLES, metadata
 from seamark._state.variables import liveness, variables
-from seamark._state.variables.baseline import Baseline
-from seamark._state.variables.scopes import Scopes
-from seamark._state.variables.variables import Variables
 from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, stored, through_a_fault, variables_of
 
@@ -202,59 +196,3 @@ def test_a_variable_that_is_set_before_it_is_read_is_not_live() -> None:
 
     train(0, 0, 0, 0)
     assert live == {"total", "best", "fallback", "items"}
-
-
-class Producer(threading.Thread):
-    def __init__(self) -> None:
-        super().__init__()
-        self.batches = queue.Queue()
-
-
-class Lines(torch.utils.data.Dataset):
-    def __init__(self, file) -> None:
-        self.file = file
-
-
-def of_a_library(**attributes):
-    thing = type("Client", (), {"__module__": "numpy"})()
-    vars(thing).update(attributes, lock=threading.Lock())
-    return thing
-
-
-INPUTS = {
-    "queue": lambda _: queue.LifoQueue(),
-    "queue of processes": lambda _: multiprocessing.get_context("fork").Queue(),
-    "pipe": lambda _: multiprocessing.Pipe()[0],
-    "thread": lambda _: Producer(),
-    "environments": lambda _: of_a_library(pipes=multiprocessing.Pipe()),
-}
-NO_INPUTS = {
-    "file": lambda opened: opened("r"),
-    "log": lambda opened: opened("a+"),
-    "closed file": lambda opened: (file := opened("rb")).close() or file,
-    "data set": lambda opened: Lines(opened("r")),
-    "logger": lambda _: of_a_library(events=queue.Queue()),
-}
-
-
-@pytest.mark.parametrize("name", INPUTS | NO_INPUTS)
-@pytest.mark.parametrize("is_old", [False, True])
-def test_an_input_without_a_position_is_a_suspect_and_no_warning(name, is_old, tmp_path, caplog) -> None:
-    (path := tmp_path / "lines").touch()
-    with contextlib.ExitStack() as files:
-        thing = (INPUTS | NO_INPUTS)[name](lambda mode: files.enter_context(path.open(mode)))
-        found = variables_of(root := {"source": thing} if is_old else {})
-        root["source"] = thing
-        found.packed(tuple)
-        found.packed(tuple)
-    assert (list(SUSPECTS.possible), caplog.text) == (["root['source']"] if name in INPUTS else [], "")
-
-
-def test_an_iterator_that_may_begin_a_new_pass_by_itself_is_only_a_suspect(caplog) -> None:
-    methods = {"__iter__": lambda self: self.reset(), "__next__": lambda self: 0, "__module__": "numpy"}
-    objects = {"passes": type("Passes", (), methods)(), "letters": iter("ab")}
-    Variables(Baseline(Scopes(has_loop=False), objects, lambda _: False)).name_iterators((), "use a loader")
-    assert SUSPECTS.possible == ("passes", "letters")
-    assert [record.message.split(",")[0] for record in caplog.records] == [
-        "a snapshot does not have the position of letters"
-    ]

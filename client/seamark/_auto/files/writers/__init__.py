@@ -6,6 +6,5 @@ streams         keeps both parts of a file whose writer can't be continued
 updates         restores small files that change in place
 databases       reads and replaces an SQLite database
 rewrites        keeps a growing file that the resumed script rewrites without its earlier content
-thread_writes   names the writes that a background thread has not finished
 of_process      sorts one process's files into these kinds
 """

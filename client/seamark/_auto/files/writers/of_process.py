@@ -18,7 +18,6 @@ from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, an
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
 from seamark._auto.files.writers.rewrites import Rewrites
 from seamark._auto.files.writers.streams import Streams
-from seamark._auto.files.writers.thread_writes import ThreadWrites
 from seamark._auto.files.writers.updates import Access, FileUpdates
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.phases import IN_LOOP, ScriptPosition
@@ -55,7 +54,9 @@ class Writers:
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
         self.streams, self.updates = Streams(self._of_streams, aside), FileUpdates(self._of_updates, aside)
-        self.threads, self.rewrites = ThreadWrites(Writings(record, earlier, "thread")), Rewrites(aside)
+        self.rewrites = Rewrites(aside)
+        self._of_threads = set[str]()
+        """The files that other threads than the one that trains have opened. They are work in progress, not streams."""
         self._made = {path for path, each in journal.first.items() if each.is_new}
         self._emptied, self._read_in_steps, self._ignored = set[str](), set[str](), set[str]()
         self._inherited, self._mapped, self._mapped_at = set(open_for_writing()), set[str](), -math.inf
@@ -107,7 +108,7 @@ class Writers:
             self._made |= {self._record.absolute(each.path) for each in events if each.is_new}
         return not self._made.isdisjoint(ancestors(path))
 
-    def after_write(self, path: str, kind: Kind, *, is_new: bool, is_renamed: bool) -> None:
+    def after_write(self, path: str, kind: Kind, *, is_new: bool) -> None:
         """Notes that the script has begun to write ``path``, or has renamed a file to it."""
         if is_new and len(self._made) < MOST_PATHS:
             self._made.add(path)
@@ -116,14 +117,23 @@ class Writers:
             and self._position.phase in IN_LOOP
             and threading.get_ident() != self._thread
         ):
-            self.threads.add(path, self._position.stage, is_complete=is_renamed)
+            self._note_write_of_thread(path)
+
+    def _note_write_of_thread(self, path: str) -> None:
+        # A loop has begun, so torch is imported.
+        from seamark._state.census.handovers import HANDOVERS
+
+        if len(self._of_threads) >= MOST_PATHS:
+            self._of_threads &= open_for_writing().keys()
+        self._of_threads.add(path)
+        HANDOVERS.note_write(path, lambda: path not in open_for_writing())
 
     def before_step_reads(self, path: str) -> None:
         """Notes that a step reads a file of the run, and warns if it gets the version of a later step."""
         if not path.endswith(OF_COMPILED_CODE) and not self._is_log(path):
             self._read_in_steps.add(path)
         first = self._journal.first.get(path)
-        if first and first.rank == self._record.rank and path not in self.threads.earlier:
+        if first and first.rank == self._record.rank:
             # In a run that has started over, all that the earlier steps have written is from a later step.
             since = 0.0 if self._has_started_over and first.is_of_loop else self._resumed_from
             with contextlib.suppress(OSError):
@@ -149,7 +159,6 @@ class Writers:
 
     def at_snapshot(self) -> Metadata:
         """Returns the open streams, the content of the updated files, and the sizes of the growing ones."""
-        self.threads.note_finished()
         held, portable = self._held(), self._record.portable
         found: Metadata = {}
         if updated := self.updates.at_snapshot(held, self._position.stage, self._trains_since):
@@ -159,7 +168,6 @@ class Writers:
         if growing := self.rewrites.at_snapshot(held):
             found["growing_files"] = {portable(path): size for path, size in growing.items()}
         self.streams.forget_closed(held)
-        self.streams.warn()
         return found
 
     def after_earlier_loop(self) -> None:
@@ -175,7 +183,6 @@ class Writers:
         contents = {absolute(path): content for path, content in saved.get("updated_files", {}).items()}
         self.updates.resume(contents, snapshot_at, held)
         self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
-        self.threads.name_unfinished(snapshot_at)
 
     def start_over(self, *, is_from_start: bool) -> None:
         """Leaves the earlier files aside until the run, which has no state, has written them again.
@@ -197,13 +204,10 @@ class Writers:
     def finish(self) -> None:
         """Names what is missing at the end of the run."""
         self.rewrites.finish()
-        self.threads.name_unfinished()
 
     def _at_exit(self, pid: int) -> None:
         if pid != os.getpid():
             return
-        # Python has waited for the script's threads, also after SIGTERM.
-        self.threads.note_finished()
         if self._resumed_from == math.inf:
             self.undo()
             if hasattr(sys, "last_value") and not self._position.stage:
@@ -221,7 +225,7 @@ class Writers:
         return {path: flags for path, flags in held.items() if not NO_OUTPUT.search(path)}
 
     def _may_be_streams(self, held: dict[str, int]) -> dict[str, int]:
-        others = {*self._inherited, *self.threads.paths}
+        others = {*self._inherited, *self._of_threads.copy()}
         return {
             path: flags
             for path, flags in held.items()

@@ -1,8 +1,9 @@
 """Keeps the output of writers that a resume can't continue, such as those of gzip, zip, parquet and HDF5.
 
 A *stream* is a file that the script holds open at a snapshot, and that is no plain log. Its writer has state of its
-own, and the restarted script would empty the file. So the file is moved aside before the script runs again, and ends up
-as ``NAME.before-step-N`` beside the new one. A stream that the script has closed is complete, and gets its name back.
+own, and the restarted script would empty the file. So it is a finding of the census, and a resume goes back to before
+it was opened. If that is not possible, the file is moved aside before the script runs again, and ends up as
+``NAME.before-step-N`` beside the new one. A stream that the script has closed is complete, and gets its name back.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
 from seamark._base.shown_paths import shown_path
+from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_SEEN = 10_000
@@ -30,7 +32,9 @@ class Streams:
 
     def __init__(self, writings: Writings, aside: Aside) -> None:
         self._writings, self._aside, self._started_at = writings, aside, time.time()
-        self._open, self._told = set[str](), set[int]()
+        self._open = set[str]()
+        self._opened: dict[str, tuple[float, int]] = {}
+        self._first_names: dict[int, str] = {}
         self._raw_sizes: dict[str, int | None] = {}
         self._seen: dict[str, bool] = {}
         """The files that the hooks have seen opened, and whether the run has created or emptied them."""
@@ -40,6 +44,7 @@ class Streams:
         if len(self._seen) >= MOST_SEEN:
             self.forget_closed(open_for_writing())
         self._seen[path] = self._seen.get(path) or empties or not os.path.lexists(path)
+        self._opened[path] = time.monotonic(), STEPS.ended
 
     def note_descriptor(self, path: str) -> None:
         """Notes a call of ``os.open``. A script may leak such a descriptor, so it is a stream only if it grows."""
@@ -53,6 +58,7 @@ class Streams:
     def forget_closed(self, held: Collection[str]) -> None:
         """Forgets the calls of `before_open` whose files are not among the ``held`` ones."""
         self._seen = {path: is_own for path, is_own in self._seen.copy().items() if path in held}
+        self._opened = {path: when for path, when in self._opened.copy().items() if path in held}
         self._raw_sizes = {path: size for path, size in self._raw_sizes.copy().items() if path in held}
 
     def follow(self, held: Mapping[str, int], stage: int, trains_since: float, *, in_setup: bool = False) -> list[str]:
@@ -69,17 +75,13 @@ class Streams:
         self._open = found
         return sorted(found)
 
-    def warn(self) -> None:
-        """Tells the user once about each kind of stream that is open."""
-        new = {path: key for path in sorted(self._open) if (key := names.pattern_of(path)) not in self._told}
-        self._told.update(new.values())
-        if shown := tuple(map(shown_path, new)):
-            tell_user(
-                f"the script keeps {some(shown, ', ')} open, and a resume can't continue such a file. It would keep "
-                "the earlier part as NAME.before-step-N, which lacks whatever the writer had not flushed. To avoid "
-                "that, write plain text, or close each file in the step that opens it",
-                shown,
-            )
+    def openings(self) -> dict[str, tuple[float, int]]:
+        """Returns the monotonic time and the step at which each open stream was opened, for the census."""
+        # The diagnostics of a compiled library, such as NCCL, are not worth a replay.
+        paths = (path for path in sorted(self._open) if path in self._seen or ".log" not in os.path.basename(path))
+        # The numbers in a name would make a new obstacle of each epoch's file.
+        kinds = {self._first_names.setdefault(names.pattern_of(path), path): path for path in paths}
+        return {shown_path(first): self._opened.get(path, (0.0, 0)) for first, path in kinds.items()}
 
     def before_script(self) -> None:
         """Moves aside the streams that the setup code may open again."""

@@ -23,6 +23,7 @@ from seamark._auto.record.pieces import Piece
 from seamark._base.job_settings import OWN_FILES
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.stops.drill_stage import call_off_drill
 
 MOST_NEW = 2_000
 MOST_BYTES, MOST_FILES = 4 << 20, 64
@@ -182,6 +183,7 @@ class FileUpdates:
         new = {path: key for path in paths if (key := names.pattern_of(path)) not in self._told}
         self._told.update(new.values())
         if shown := tuple(map(shown_path, new)):
+            call_off_drill(f"a resume can't take back what training changes in {shown[0]}")
             tell_user(
                 f"training changes {some(shown, ', ')} in place, and a resume can't take that back: the file may then "
                 f"have some steps twice, or lack some. {LIMITS}",

@@ -86,22 +86,6 @@ def test_a_repeated_step_renames_a_symlink_to_its_folder_into_place(trial, tmp_p
     assert (tmp_path / "moved/out/last").readlink().name == "2"
 
 
-@pytest.mark.parametrize(("waits", "is_named"), [("", True), (".result()", False)])
-def test_the_verdict_names_a_task_that_was_unfinished_at_the_snapshot(trial, tmp_path, script, waits, is_named):
-    set_up = (
-        "from concurrent.futures import ThreadPoolExecutor\n"
-        "pool, gate, rows = ThreadPoolExecutor(2), threading.Event(), []\n"
-        f"def report(row): {'' if waits else 'gate.wait(); '}rows.append(row)\n"
-        "def watch(): gate.wait()\n"
-        "pool.submit(watch)"
-    )
-    write(script, set_up, step=f"pool.submit(report, step){waits}")
-    script.write_text(script.read_text() + "gate.set()\n")
-    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0], read(tmp_path)
-    assert ("Not restored: the thread pool's task report" in read(tmp_path)) == is_named, read(tmp_path)
-    assert "task watch" not in read(tmp_path)
-
-
 WITH_REPORTER = """\
 import torch
 from parts import build, update

@@ -1,0 +1,207 @@
+"""`Census`, which finds what the snapshots of one training loop lack."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+import time
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from typing import Any, Protocol
+
+from seamark._state.census import handovers, rule
+from seamark._state.census.handovers import HANDOVERS, Work
+from seamark._state.census.iterators import OldIterators, Taker, cause_of, is_restored_anyway, iterator_in, sources_of
+from seamark._state.census.rule import SETUP, Finding, Intake, Unfinished
+from seamark._state.known_losses import note_obstacle
+from seamark._state.loaders.batches import Epoch
+from seamark._state.variables import input_files, kinds, leave_out
+from seamark._state.variables.baseline import Baseline, Node, Path, shown
+from seamark._worker.activity.steps import STEPS
+from seamark._worker.errors.suspects import SUSPECTS
+from seamark._worker.stops.preemption import has_sigterm
+
+POLL = 0.002
+
+
+class Counter(Protocol):
+    """Counts the items of the script's iterators, so that snapshots have their positions."""
+
+    def has(self, iterator: Any) -> bool:
+        """Whether a resume brings this iterator to its position."""
+
+    def takers(self) -> Iterable[Taker]:
+        """Returns the counted iterators, which may take their items from others."""
+
+
+class LoopStart:
+    """What the census has to know about the moment at which a loop starts."""
+
+    def __init__(self, baseline: Baseline) -> None:
+        self.baseline = baseline
+        self.at = time.monotonic()
+        self.iterators = OldIterators(baseline)
+
+
+class Census:
+    """Finds what the snapshots of one training loop lack. It does nothing before `begin`.
+
+    Attributes:
+        counter: None if the script's calls of ``next()`` are not seen.
+        loops: returns the running loops and the loaders whose positions are saved, besides the present epoch.
+        streams: returns the monotonic time and the step at which each open stream was opened, by its name.
+    """
+
+    def __init__(self) -> None:
+        self.counter: Counter | None = None
+        self.loops: Callable[[], Iterable[Taker]] = tuple
+        self.streams: Callable[[], Mapping[str, tuple[float, int]]] = dict
+        self._start: LoopStart | None = None
+        self._first_seen = weakref.WeakKeyDictionary[Any, int]()
+        self._put_off_at: float | None = None
+        self._given_up: set[str] = set()
+        """The names of the work that a snapshot has waited for in vain."""
+
+    def begin(self, start: LoopStart) -> None:
+        """Begins to follow the loop of the calling thread, and names its simulators to the verdict."""
+        self._start = start
+        handovers.install()
+        HANDOVERS.thread = threading.get_ident()
+        nodes = start.baseline.nodes.values()
+        SUSPECTS.add_simulators(shown(node.path) for node in nodes if _is_simulator(node))
+        # What a dataset reads is a part of its loader's position.
+        _suspect_inputs((node.path, node.get()) for node in nodes if not node.is_data_set and not _is_simulator(node))
+
+    # --- work in the background ----------------------------------------------------------------------------
+
+    def puts_off_snapshot(self) -> bool:
+        """Whether the training should go on without a snapshot, until its work in the background is finished."""
+        if not (work := self._unfinished()):
+            self._put_off_at = None
+            return False
+        now = time.monotonic()
+        self._put_off_at = self._put_off_at or now
+        return rule.puts_off_snapshot(_described(work), now - self._put_off_at, has_sigterm=has_sigterm())
+
+    def wait_for_work(self) -> None:
+        """Waits for the work in the background, and reports what stays unfinished. Call it before a snapshot."""
+        began = time.monotonic()
+        while work := self._unfinished():
+            if time.monotonic() - began >= rule.seconds_to_wait(_described(work), has_sigterm=has_sigterm()):
+                break
+            time.sleep(POLL)
+        self._put_off_at = None
+        for each in work:
+            self._given_up.add(each.name)
+            note_obstacle(rule.obstacle_of(Finding(f"{each.name}, whose work is unfinished", SETUP), None))
+
+    def _unfinished(self) -> list[Work]:
+        work = HANDOVERS.unfinished(self._start.at) if self._start else []
+        return [each for each in work if each.name not in self._given_up]
+
+    # --- the findings --------------------------------------------------------------------------------------
+
+    def take(self, unsaved: Collection[tuple[Path, Any]], epoch: Epoch[Any] | None) -> None:
+        """Reports the obstacles to a resume from the snapshot that has just been packed.
+
+        Args:
+            unsaved: the objects that the loop has put into variables, and that the snapshot lacks, with their paths.
+            epoch: the batches of the present epoch, or None between two epochs.
+        """
+        if (start := self._start) is None:
+            return
+        # The last batch belongs to the next step. With several batches in a step, the true start is later.
+        epoch_start = STEPS.ended - max(epoch.taken - 1, 0) if epoch else None
+        _suspect_inputs(unsaved)
+        findings = [
+            *self._iterators(start, unsaved, epoch),
+            *self._results(unsaved),
+            *_queues(start, epoch_start),
+            *self._streams(start),
+        ]
+        for finding in findings:
+            note_obstacle(rule.obstacle_of(finding, epoch_start))
+
+    def _iterators(
+        self, start: LoopStart, unsaved: Iterable[tuple[Path, Any]], epoch: Epoch[Any] | None
+    ) -> Iterator[Finding]:
+        def is_counted(iterator: Any) -> bool:
+            return self.counter is not None and self.counter.has(iterator)
+
+        @functools.cache
+        def sources() -> list[tuple[object, set[int]]]:
+            # A counted iterator comes first, because it may outlive the loops that borrow it.
+            takers = [*(self.counter.takers() if self.counter else ()), *self.loops()]
+            if epoch:
+                takers.append((epoch, epoch.loader))
+            return [(taker, sources_of(iterable)) for taker, iterable in takers]
+
+        def taker_of(iterator: Any) -> object:
+            return next((taker for taker, ids in sources() if id(iterator) in ids), None)
+
+        yield from start.iterators.uncounted(is_counted, taker_of)
+        for path, thing in unsaved:
+            iterator = iterator_in(thing)
+            if iterator is None or is_restored_anyway(iterator, path) or taker_of(iterator) is not None:
+                continue
+            # No snapshot has a bound method, even if it has the position of that iterator.
+            if iterator is not thing or not is_counted(iterator):
+                yield Finding(cause_of(shown(path)), self._since(iterator), is_certain=inspect.isgenerator(iterator))
+
+    def _results(self, unsaved: Iterable[tuple[Path, Any]]) -> Iterator[Finding]:
+        for path, thing in unsaved:
+            if type(thing) is Future and _has_result(thing):
+                yield Finding(f"the result of the pool's task in {shown(path)}", self._since(thing))
+
+    def _streams(self, start: LoopStart) -> Iterator[Finding]:
+        for name, (opened_at, step) in self.streams().items():
+            yield Finding(f"the file {name}, which stays open", step if opened_at >= start.at else SETUP)
+
+    def _since(self, thing: object) -> int:
+        """Returns the step before which a census has first seen an object."""
+        with contextlib.suppress(TypeError):  # it has no weak references
+            return self._first_seen.setdefault(thing, STEPS.ended)
+        return STEPS.ended
+
+
+def _described(work: Iterable[Work]) -> list[Unfinished]:
+    return [Unfinished(time.monotonic() - each.at, each.is_of_each_step) for each in work]
+
+
+def _queues(start: LoopStart, epoch_start: int | None) -> Iterator[Finding]:
+    for channel, taken in list(HANDOVERS.taken.items()):
+        node = start.baseline.node_of(channel)
+        if not taken.counts or taken.at < start.at or (node and leave_out.left_out().covers_path(node.path)):
+            continue
+        intake = Intake(taken.first_step, taken.last_step, node is not None, _has_items(channel), taken.sends)
+        if rule.feeds_loop(intake, epoch_start):
+            cause = f"the thread or process whose items {taken.place} takes"
+            yield Finding(cause, SETUP if node else taken.first_step)
+
+
+def _has_result(future: Future[Any]) -> bool:
+    return future.done() and not future.cancelled() and future.exception() is None and future.result() is not None
+
+
+def _has_items(channel: Any) -> bool:
+    """Whether items are waiting in a queue or a pipe."""
+    try:
+        return not channel.empty() if hasattr(channel, "empty") else bool(channel.poll())
+    except (OSError, ValueError):  # it is closed
+        return False
+
+
+def _suspect_inputs(things: Iterable[tuple[Path, Any]]) -> None:
+    """Names the inputs to the verdict. The script may read them in ways that the census does not see."""
+    paths = (path for path, thing in things if kinds.is_input(thing) and not input_files.is_input_file(thing))
+    SUSPECTS.add_possible(map(shown, paths), "snapshots don't contain the position of a queue, a pipe or a socket")
+
+
+def _is_simulator(node: Node) -> bool:
+    """Whether ``node`` is a compiled object or pipe that is an RL environment or at most two levels inside one."""
+    owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
+    is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
+    return is_inside and node.get() is not None and (kinds.is_compiled(node.get()) or kinds.is_input(node.get()))

@@ -1,0 +1,165 @@
+"""Finds the iterators that advance without being counted, and so would begin again after a failure."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import inspect
+import itertools
+import operator
+import types
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from seamark._state.census.rule import SETUP, Finding
+from seamark._state.loaders.endless import EndlessPass
+from seamark._state.variables import kinds, leave_out
+from seamark._state.variables.baseline import Baseline, Node, Path, shown
+from seamark._state.variables.kinds import SCALARS, Kind
+from seamark._torch.data_loader import watcher_of
+from seamark._worker.errors.suspects import SUSPECTS
+
+Taker = tuple[object, Any]
+"""A running loop or the count of an iterator, and the iterable whose items it takes. A resume takes them again."""
+
+MOST_PARTS = 16
+"""The maximum number of nested iterators that `progress_of` looks at."""
+MOST_SOURCES, LONG = 2_000, 256
+"""The maximum number of objects that `sources_of` looks at, and the length of the longest container that it opens."""
+_METHODS = (types.MethodWrapperType, types.BuiltinMethodType, types.MethodType)
+
+
+def iterator_in(thing: Any) -> Any:
+    """Returns ``thing`` if it is an iterator that no snapshot can read, or that of a bound ``__next__``, or None."""
+    if type(thing) in _METHODS:
+        thing = thing.__self__
+    is_iterator = issubclass(type(thing), Iterator) and kinds.kind_of(thing) is Kind.ITERATOR
+    return thing if is_iterator else None
+
+
+def progress_of(iterator: Any) -> list[object]:
+    """Returns a value that changes when an iterator advances, unless compiled code hides its position.
+
+    It runs no code of the script, and keeps no object alive.
+    """
+    signs: list[object] = []
+    parts = [iterator]
+    for part in parts:
+        if type(part) is types.GeneratorType:
+            signs.append(_frame_bytes(part))
+        elif type(part) is itertools.count:
+            signs.append(repr(part))
+        elif type(part).__module__ in ("builtins", "collections", "itertools"):
+            signs.append(operator.length_hint(part))
+        members = list(kinds.attributes_of(part).values()) or gc.get_referents(part)
+        if type(part) is not types.GeneratorType:
+            # A zip has its iterators in a tuple, and a cycle the items so far in a list.
+            signs += [len(each) for each in members if type(each) is list]
+            members += [each for group in members if type(group) is tuple for each in group[:MOST_PARTS]]
+        signs += [repr(each) if type(each) in (int, float) else id(each) for each in members]
+        inner = [each for each in members if issubclass(type(each), Iterator)]
+        parts += inner[: MOST_PARTS - len(parts)]
+    return signs
+
+
+def _frame_bytes(generator: Any) -> bytes:
+    """Returns a generator's memory. Since Python 3.15, nothing else shows the index of its loop over a list."""
+    # The first use of gi_frame changes that memory, and so do references to the generator.
+    if generator.gi_frame is None:
+        return b""
+    first = max(object.__basicsize__, type(generator).__weakrefoffset__ + ctypes.sizeof(ctypes.c_void_p))
+    return ctypes.string_at(id(generator) + first, generator.__sizeof__() - first)
+
+
+def sources_of(iterable: Any) -> set[int]:
+    """Returns the ids of an iterable, and of the objects from which it may take its items."""
+    waiting: list[tuple[Any, Collection[str] | None]] = [(iterable, None)]
+    found = set[int]()
+    for thing, names in waiting:
+        if type(thing) not in SCALARS and id(thing) not in found and len(found) < MOST_SOURCES:
+            found.add(id(thing))
+            waiting += _members(thing, names)
+    return found
+
+
+def _members(thing: Any, names: Collection[str] | None) -> list[tuple[Any, Collection[str] | None]]:
+    """Returns what ``thing`` leads to, with the attribute names that the code on the way uses. None stands for all."""
+    kind = type(thing)
+    if kind is types.GeneratorType:
+        names = thing.gi_code.co_names
+        used = map(thing.gi_frame.f_globals.get, names) if thing.gi_frame else ()
+        members = [*gc.get_referents(thing), *used]
+    elif kind in kinds.CONTAINERS:
+        members = gc.get_referents(thing) if len(thing) <= LONG and kinds.kind_of(thing) is Kind.OPEN else []
+    elif kind is types.CellType or kind in _METHODS:
+        members = gc.get_referents(thing)
+    elif issubclass(kind, (Iterator, DataLoader, Dataset, Sampler)) or names is None:
+        members = list(kinds.attributes_of(thing).values()) or gc.get_referents(thing)
+    else:
+        # A generator's ``self`` may be the whole trainer.
+        members = list(map(kinds.attributes_of(thing).get, names))
+    return [(member, names or ()) for member in members]
+
+
+class OldIterators:
+    """The iterators that the script has at the start of a loop, and their progress at that moment."""
+
+    def __init__(self, baseline: Baseline) -> None:
+        self._baseline = baseline
+        self._first: dict[Node, list[object]] = {}
+        self._first_takers: dict[Node, weakref.ref[object]] = {}
+        # What a dataset reads is a part of its loader's position.
+        for node, thing in baseline.things((Iterator, *_METHODS)):
+            if not node.is_data_set and (iterator := iterator_in(thing)) is not None:
+                self._first[node] = progress_of(iterator)
+
+    def uncounted(self, counted: Callable[[Any], bool], taker_of: Callable[[Any], object]) -> Iterator[Finding]:
+        """Yields each iterator that has advanced, unless it is ``counted`` or has had only its present taker."""
+        for node, first in list(self._first.items()):
+            iterator = iterator_in(node.get())
+            if iterator is None or is_restored_anyway(iterator, node.path) or counted(iterator):
+                continue
+            if progress_of(iterator) == first or _may_restart_at_iter(iterator):
+                if not inspect.isgenerator(iterator):
+                    SUSPECTS.add_possible([shown(node.path)], "snapshots don't contain the position of this iterator")
+                continue
+            taker = taker_of(iterator)
+            # The position of a later taker begins in the middle of the iterator.
+            if taker is not None and self._first_takers.setdefault(node, weakref.ref(taker))() is taker:
+                continue
+            if self._is_held(node):
+                del self._first[node]
+                yield Finding(cause_of(shown(node.path)), SETUP, is_certain=True)
+
+    def _is_held(self, node: Node) -> bool:
+        """Whether the script may still use an object. The baseline keeps some alive that it has replaced."""
+        assert node.parent is not None
+        scope, *_, part, _ = node.path
+        if node.parent.parent is None:
+            members: Iterable[Any] = self._baseline.variables().get(scope, {}).values()
+        else:
+            members = kinds.members(node.parent.get(), part) if self._is_held(node.parent) else ()
+        return any(member is node.get() for member in members)
+
+
+def cause_of(name: str) -> str:
+    """Returns the cause of the obstacle for an iterator that is not counted."""
+    return f"the position of {name}, whose items are not taken with next(), islice() or a for statement"
+
+
+def is_restored_anyway(iterator: Any, path: Path) -> bool:
+    """Whether an iterator has no position, or one that another part of a snapshot has, or that the user leaves out."""
+    if inspect.isgenerator(iterator) and not iterator.gi_suspended:
+        return True
+    if (watcher := watcher_of(iterator)) and (watcher.is_in_snapshots or isinstance(watcher, EndlessPass)):
+        return True
+    return kinds.restarts_at_iter(iterator) or leave_out.left_out().covers_path(path)
+
+
+def _may_restart_at_iter(iterator: object) -> bool:
+    """Whether an iterator's ``__iter__`` does more than return it, and so may begin a new pass, as in Keras."""
+    method = inspect.getattr_static(type(iterator), "__iter__", None)
+    return inspect.isfunction(method) and bool(method.__code__.co_names)

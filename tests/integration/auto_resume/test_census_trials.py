@@ -1,0 +1,59 @@
+"""What the census finds in unchanged scripts on one rank, and that they end as without a kill. The kills are real."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from seamark._base.ladder import Rung
+from support.trials import KILLED, SCRIPTS, read, tree
+
+PROGRAM = SCRIPTS / "beside_the_loop.py"
+OBSTACLES = {
+    "bound_next": ("the position of take", Rung.REPLAY),
+    "bound_next_of_each_epoch": ("the position of take", Rung.ANCHOR),
+    "cycle_through_map": ("the position of sources[0]", Rung.REPLAY),
+    "slices_of_one_count": ("the position of loader.numbers", Rung.REPLAY),
+    "thread_feeds": ("the thread or process whose items", Rung.REPLAY),
+    "thread_of_each_epoch_feeds": ("the thread or process whose items", Rung.ANCHOR),
+    "child_feeds": ("the thread or process whose items", Rung.REPLAY),
+    "pool_loads_ahead": ("the result of the pool's task in coming", Rung.REPLAY),
+    "stream_of_run": ("the file seen.bz2", Rung.REPLAY),
+    "stream_of_each_epoch": ("the file seen-0.bz2", Rung.ANCHOR),
+}
+HARMLESS = [
+    "dunder_next", "idle_iterators", "generator_in_a_variable", "prefetching_thread", "workers_and_bar", "monitor",
+    "requests_and_answers", "pool_saves", "thread_saves", "child_saves", "queue_of_saves", "task_of_each_step",
+]  # fmt: skip
+
+
+def obstacles_at_kill(trial, home: Path, variant: str, moment: int) -> list[list]:
+    """Returns the obstacles of a run that is killed once, after checking that it ends with the files of a plain run."""
+    plain, out = home / "plain", home / "out"
+    assert trial(plain, PROGRAM, variant, resumes=False) == 0, read(plain)
+    assert trial(out, PROGRAM, variant, kill_at=moment) == KILLED, read(out)
+    obstacles = json.loads(read(home, "obstacles").splitlines()[-1])
+    assert trial(out, PROGRAM, variant) == 0, read(out)
+    assert tree(out) == tree(plain), (obstacles, read(out))
+    return obstacles
+
+
+@pytest.mark.parametrize("variant", OBSTACLES)
+def test_an_obstacle_gets_the_highest_rung_that_is_right(trial, tmp_path: Path, variant: str) -> None:
+    name, rung = OBSTACLES[variant]
+    obstacles = obstacles_at_kill(trial, tmp_path, variant, 15)
+    assert all(cause.startswith(name) for cause, *_ in obstacles), obstacles
+    assert max(found for _, found, _ in obstacles) == rung, obstacles
+
+
+@pytest.mark.parametrize("variant", ["bound_next", "thread_feeds", "stream_of_run"])
+def test_the_first_snapshot_has_had_its_census(trial, tmp_path: Path, variant: str) -> None:
+    obstacles_at_kill(trial, tmp_path, variant, 3)
+
+
+@pytest.mark.parametrize("variant", HARMLESS)
+def test_what_a_resume_restores_or_does_not_need_is_no_obstacle(trial, tmp_path: Path, variant: str) -> None:
+    assert obstacles_at_kill(trial, tmp_path, variant, 15) == []
+    assert "resumed from step" in read(tmp_path / "out")
