@@ -52,11 +52,6 @@ LEAVE_OUT = _declare(
     "SEAMARK_LEAVE_OUT", Text(), "",
     "Variables that are neither saved nor restored, separated by commas.",
     "train/state.md#leave-variables-out")
-MAX_REPLAY: JobSetting[float | None] = _declare(
-    "SEAMARK_MAX_REPLAY", Duration(allows_zero=True), None,
-    "The time that a resume may spend on loading a stream's earlier batches again. A stream that would need longer "
-    "continues with fresh batches, which can change the result.",
-    "train/state.md#streams", "`none`")
 MIRROR_EVERY: JobSetting[float | None] = _declare(
     "SEAMARK_MIRROR_EVERY", INTERVAL, None,
     "The minimum time between copies of a snapshot to another host.",
@@ -154,7 +149,7 @@ LOGGER_TIMEOUT = _declare(
 ACCEPT_DIFFERENCE = _declare(
     "SEAMARK_ACCEPT_DIFFERENCE", Switch(), False,
     "As `--accept-difference`.",
-    "guide/failures.md")
+    "guide/failures.md#when-the-job-stops")
 BAD_STEPS = _declare(
     "SEAMARK_BAD_STEPS", Choice(("stop", "skip", "off")), "stop",
     "How to handle a bad step: `stop`, `skip` or `off`.",

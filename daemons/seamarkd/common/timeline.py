@@ -27,7 +27,7 @@ SOURCES = {
     "memory": "the host's memory",
     "other host": "the memory of another host",
     "disk": "the disk",
-    "new": "the script, because none was saved",
+    "new": "the script's setup",
 }
 """Descriptions of the sources from which a rank can restore its state, nearest first."""
 SAME_CLOCK = 1.0

@@ -60,14 +60,12 @@ def test_neither_a_later_failure_nor_a_later_job_repeats_the_drill(tmp_path: Pat
     assert not re.search(f"{KILLED}|without its drill", second), second
 
 
-def test_a_drill_that_differs_stops_with_a_command_that_continues(tmp_path: Path, monkeypatch) -> None:
+def test_a_drill_that_differs_is_followed_by_a_replay(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HIDDEN_STATE", "1")
     adapter = ADAPTERS["custom"]
-    adapter = adapter._replace(options=(*adapter.options, "--drill", "--stop-if-different"))
-    terminal = run_job(tmp_path, adapter, tmp_path / "out", "none", code=3)
-    command = terminal.partition("to resume, run: ")[2].partition(" leave out --stop-if-different")[0]
-    assert "--drill" in command, terminal
-    assert "--stop-if-different" not in command
+    adapter = adapter._replace(options=(*adapter.options, "--drill", "--max-restarts", "0"))
+    terminal = run_job(tmp_path, adapter, tmp_path / "out", "none")
+    assert terminal.count("falls back to a replay") == 1, terminal
     assert "failed rank's log" not in terminal
 
 

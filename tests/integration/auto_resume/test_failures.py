@@ -31,7 +31,8 @@ def test_a_run_survives_each_kind_of_failure(tmp_path: Path, adapter: Adapter) -
     check_failures(tmp_path, adapter)
 
 
-def test_the_terminal_says_that_a_step_with_hidden_state_differs(tmp_path: Path, adapter: Adapter, monkeypatch) -> None:
+def test_a_run_with_hidden_state_is_replayed(tmp_path: Path, adapter: Adapter, monkeypatch) -> None:
     monkeypatch.setenv("HIDDEN_STATE", "1")
     terminal = run_job(tmp_path, adapter, tmp_path / "out", f"update:{adapter.steps // 2 + 3}")
-    assert re.search(r"warning: the resumed run differs from step \d+ on", terminal), terminal
+    assert re.search(r"falls back to a replay from step 0, because the resumed run differs", terminal), terminal
+    assert "warning" not in terminal

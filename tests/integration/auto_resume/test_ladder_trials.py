@@ -79,7 +79,7 @@ def test_a_replay_leaves_no_trace_of_the_wrong_resume(trial, out, script):
 
 
 @pytest.mark.parametrize("is_new_job", [False, True])
-@pytest.mark.parametrize("kill_at", [2 * 5, 2 * 23], ids=["in the replay", "after the replay"])
+@pytest.mark.parametrize("kill_at", [2 * 5, 2 * 18], ids=["in the replay", "after the replay"])
 def test_a_later_failure_skips_the_rung_that_has_failed(trial, out, script, is_new_job, kill_at):
     write(script)
     assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, kill_at)] == [KILLED, FELL, KILLED], read(out)
@@ -137,6 +137,24 @@ def test_a_script_with_its_own_resume_does_what_it_does_without_seamark(trial, o
     assert [trial(plain, script, kill_at=at, resumes=False) for at in (AFTER_STEP_15, 2 * 8, 0)] == [KILLED, KILLED, 0]
     assert read(out, "result") == read(plain, "result")
     assert not list(out.glob("_seamark*"))
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        SAVE,
+        SAVE.replace("last.pt", "new.pt") + "; os.replace('new.pt', 'last.pt')",
+        f"first_save = epoch == 0 or os.remove('last.pt'); {SAVE}",
+    ],
+    ids=["in place", "renamed", "removed"],
+)
+def test_the_script_does_not_resume_from_what_a_wrong_resume_has_saved(trial, out, script, save):
+    write(script, OWN_RESUME, end=save)
+    # The repeated step is the last of its epoch, so the script saves before the verdict.
+    assert [trial(out, script, kill_at=at) for at in (2 * 18, 0, 0)] == [KILLED, FELL, 0], read(out)
+    plain = out.with_name("plain")
+    assert [trial(plain, script, kill_at=at, resumes=False) for at in (2 * 18, 0)] == [KILLED, 0]
+    assert read(out, "result") == read(plain, "result")
 
 
 def test_the_last_rung_keeps_the_state_for_the_option(trial, out, script):

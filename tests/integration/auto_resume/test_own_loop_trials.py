@@ -53,7 +53,7 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
 def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, before, after) -> None:
     assert trial(tmp_path, *command_of(shape), kill_at=kill_at) == KILLED
     assert before in read(tmp_path)
-    assert trial(tmp_path, *command_of(shape)) == 0
+    assert trial(tmp_path, *command_of(shape), variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == 0
     assert after in read(tmp_path)
 
 

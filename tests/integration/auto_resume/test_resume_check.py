@@ -20,11 +20,11 @@ EVIDENCE = {
 }
 
 
-def drill(home: Path, name: str, part: str, code: int) -> str:
+def drill(home: Path, name: str, part: str) -> str:
     adapter = ADAPTERS[name]
     command = [SCRIPTS / "without_a_part.py", part, *adapter.command]
-    adapter = adapter._replace(command=command, options=(*adapter.options, "--drill", "--stop-if-different"))
-    return run_job(home, adapter, home / "out", "none", code=code)
+    adapter = adapter._replace(command=command, options=(*adapter.options, "--drill", "--accept-difference"))
+    return run_job(home, adapter, home / "out", "none")
 
 
 @pytest.fixture(autouse=True)
@@ -35,18 +35,15 @@ def without_gpus(monkeypatch) -> None:
 @pytest.mark.parametrize("part", EVIDENCE)
 @pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
 def test_a_dropped_part_is_found(tmp_path: Path, name: str, part: str) -> None:
-    terminal = drill(tmp_path, name, part, code=3)
+    terminal = drill(tmp_path, name, part)
     difference = re.search(r"warning: the resumed run differs from step \d+ on, on rank 1: (.*?)\. [A-Z]", terminal)
     assert difference, terminal
     assert EVIDENCE[part] in difference[1]
-    kept = re.search(r"The state of step (\d+) is kept", terminal)
-    assert kept, terminal
-    assert f"the newest saved state is step {kept[1]} " in terminal
 
 
 @pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
 def test_a_whole_restore_is_identical(tmp_path: Path, name: str) -> None:
-    terminal = drill(tmp_path, name, "nothing", code=0)
+    terminal = drill(tmp_path, name, "nothing")
     # Rank 0 may have recorded the step before which rank 1 died.
     assert re.search("checked [89] repeated steps: identical", terminal), terminal
     assert not re.search("warning|Not restored", terminal), terminal

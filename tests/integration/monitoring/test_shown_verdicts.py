@@ -33,7 +33,7 @@ def seamark(run, *arguments):
 
 def test_a_difference_stays_with_the_run_although_later_resumes_are_identical(tmp_path):
     (script := tmp_path / "train.py").write_text(SCRIPT)
-    options = ("--auto-resume", "--checkpoint-dir", str(tmp_path / "saves"))
+    options = ("--auto-resume", "--accept-difference", "--checkpoint-dir", str(tmp_path / "saves"))
     with standalone(tmp_path, *options, script=script, name="first") as run:
         wait_for("the second verdict", lambda: run.check_alive() or ": identical" in run.text())
         status = json.loads(seamark(run, "status", "--json"))["standalone"]["first"]

@@ -221,7 +221,8 @@ def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts:
 
 def test_the_steps_of_a_lost_host_are_checked_against_the_copy_of_its_trace(hosts: Hosts, tmp_path: Path) -> None:
     hosts.keep(*"abc")
-    options, script = ("--nnodes", "2", "--nproc-per-node", "1"), PROGRAMS / "hidden_on_one_rank.py"
+    options = ("--nnodes", "2", "--nproc-per-node", "1", "--accept-difference")
+    script = PROGRAMS / "hidden_on_one_rank.py"
     with closing(hosts.head.run(tmp_path, *options, name="traced", script=script, arguments=(str(tmp_path),))) as run:
         wait_for("the steps", lambda: run.check_alive() or (tmp_path / "pid").exists(), PATIENCE)
         hosts.destroy(int((tmp_path / "pid").read_text()))

@@ -8,6 +8,7 @@ import pytest
 from seamark._protocol.messages import (
     CLOSE,
     DIFFERS,
+    FELL_BACK,
     IDENTICAL,
     NOT_CHECKED,
     FaultCost,
@@ -75,6 +76,35 @@ def test_a_difference_that_several_ranks_report_counts_once():
     assert job.job.checks.counts == {DIFFERS: 1}
 
 
+FALL = ResumeVerdict(30, FELL_BACK, "the run falls back to a replay", rung="replay", restarts=True)
+
+
+def test_a_fall_restarts_the_job_once_and_is_no_failure():
+    job = Checked()
+    for rank in range(2):
+        job.tell(msgspec.structs.replace(FALL, rank=rank))
+    assert (job.job.state, job.job.restart.reason) == ("RESTARTING", FALL.text)
+    job.start_again()
+    assert (job.job.state, job.job.generation, job.job.checks.counts) == ("RUNNING", 1, {FELL_BACK: 1})
+    assert (job.job.restart.budget.spent, job.job.restart.progress.faults) == ([], [])
+    assert job.job.checks.difference is None
+
+
+def test_ranks_that_forget_their_fall_use_up_the_restarts():
+    job = Checked()
+    for _ in range(3):
+        job.tell(FALL)
+        job.start_again()
+    assert len(job.job.restart.budget.spent) == 2
+
+
+def test_a_fall_of_a_process_that_is_gone_restarts_nothing():
+    job = Checked()
+    job.fail()
+    job.tell(FALL, "g0r0")
+    assert (job.job.state, job.job.generation) == ("RUNNING", 1)
+
+
 def test_a_difference_outlasts_later_verdicts_and_a_restart_of_the_coordinator():
     job = Checked()
     assert any(isinstance(effect, Persist) for effect in job.tell(OTHER))
@@ -110,6 +140,7 @@ def test_the_metrics_and_the_accounts_count_each_outcome():
         "incomplete": 0,
         "equivalent": 0,
         "differs": 1,
+        "fell_back": 0,
         "not_checked": 1,
     }
     assert metrics["seamark_job_resume_differs"] == {"job": 1.0}

@@ -170,6 +170,7 @@ class RecordedTraining(TrainerRecord):
         state.census.streams = script.outputs.writers.streams.openings
         self._first_settings = state.state.settings.first
         self._is_of_parent = run.is_of_parent
+        self._can_fall = run.descent.can_fall
         if has_state and self._event.loop[0] and self._saved is None:
             raise DamagedRecord(script.directory, f"it does not name the loop that has saved {self.directory}")
         if has_state and script.outputs.own_checkpoints:
@@ -245,7 +246,11 @@ class RecordedTraining(TrainerRecord):
 
     def take_back_attempt(self) -> None:
         """Takes back what the steps of this attempt have done to the script's files."""
-        self._script.take_back_steps()
+        self._script.outputs.provisional.take_back()
+
+    def confirm_attempt(self) -> None:
+        """Notes that the resume stands, so that `take_back_attempt` will not be called."""
+        self._script.outputs.provisional.end()
 
     def leave_to_script(self) -> None:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
@@ -335,6 +340,7 @@ class RecordedTraining(TrainerRecord):
         number = self._event.number
         if not self.is_last_saved:
             script.repeat_steps(saved or {})
+            self._begin_provisional_steps()
             return
         if script.travel and (self._is_of_parent or (saved is None and not number)):
             script.travel.start_over()
@@ -346,6 +352,7 @@ class RecordedTraining(TrainerRecord):
             script.resume(saved, number, step, is_of_parent=self._is_of_parent)
             if not self._is_of_parent:
                 loggers.name_new_runs()
+            self._begin_provisional_steps()
         if self._leads_host:
             self.note(RESUMED, step)
         if saved is None and number == own_rank() == 0:
@@ -356,6 +363,10 @@ class RecordedTraining(TrainerRecord):
                 if not script.saved:
                     _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
                 _name_unused(directory.unused_states(script.directory, [script.record.program], script.record.roots))
+
+    def _begin_provisional_steps(self) -> None:
+        if self._can_fall:
+            self._script.outputs.provisional.begin()
 
     def _of_trainer(self, of_run: str, number: int, name: str, chosen: str) -> str:
         """Returns the directory for a trainer's state. ``chosen`` is the one that the user has named, if any."""

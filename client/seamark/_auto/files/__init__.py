@@ -10,6 +10,7 @@ outputs       records this process's writes, and takes the files back to a snaps
 hiding        the outputs that repeated code must not see
 rerun         finds the files that the top of an epoch writes wrongly when it runs again
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
+provisional   keeps what the repeated steps change, until the verdict on their resume
 logs          truncates logs to the restored step
 logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written

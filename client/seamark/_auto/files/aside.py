@@ -1,4 +1,4 @@
-"""The only code that deletes, truncates or overwrites a file of the script. It keeps what it takes away.
+"""Deletes, truncates or overwrites a file of the script for a resume, and keeps what it takes away.
 
 Each *piece* that is taken away becomes a file in the run's directory. It is dropped when the run has written it again.
 What is left at the end goes beside its original, as ``NAME.before-step-N``. Callers take away only what is provably
@@ -281,11 +281,6 @@ def remove_link(path: str) -> None:
 def rename_damaged(path: Path) -> None:
     """Gives a file that can't be loaded a name under which no framework looks for it."""
     path.rename(name_beside(str(path), ".damaged"))
-
-
-def discard_new(path: str) -> None:
-    """Deletes a file that a wrong resume has created, or such a folder if it is empty."""
-    (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)
 
 
 def discard(path: str) -> None:

@@ -22,6 +22,7 @@ from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
 from seamark._auto.files.logger_steps import LoggerSteps
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
+from seamark._auto.files.provisional import ProvisionalFiles
 from seamark._auto.files.rerun import Rerun
 from seamark._auto.files.rotation import Rotation
 from seamark._auto.files.series import Series
@@ -94,6 +95,7 @@ class Outputs:
             record, journal, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
         self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
+        self.provisional = ProvisionalFiles(record, lambda path: self.logs.has(path) or journal.is_log(path))
         self.logger_steps = LoggerSteps()
         self.seals = Seals(record)
         self.first_reads = FirstReads(record)
@@ -366,6 +368,7 @@ class Outputs:
         """Restores what the run has stored at ``path``, and keeps what its parent has there."""
         self.before_write(path)
         self.parent_files.before_write(path)
+        self.provisional.before_write(path)
 
     def before_load(self, path: str) -> None:
         """Records that repeated code loads a checkpoint from a later stage. After the first setup, it also warns."""
@@ -440,6 +443,7 @@ class Outputs:
         """Notes that the script removes, renames or replaces ``path``."""
         self.write_log.forget(path)
         self.parent_files.before_removal(path)
+        self.provisional.before_leaving(path)
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)
         self.writers.rewrites.before_leaving(path)

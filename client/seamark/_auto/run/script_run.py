@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from seamark._auto.files.aside import discard_new, remove_link
+from seamark._auto.files.aside import remove_link
 from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
@@ -469,17 +469,6 @@ class ScriptRun:
         self.note(OWN_RESUME)
         self.record.wait_for_uploads()
 
-    def take_back_steps(self) -> None:
-        """Removes the files that the present training loop has created in this attempt, whose resume is wrong."""
-        stage = self.position.stage
-        writes = (each for each in only(Wrote, self.record.read(only_host=True)) if self.record.is_present(each))
-        own = (each for each in writes if each.rank == self.record.rank and each.is_new and each.stage == stage)
-        created = {self.record.absolute(each.path) for each in own} - self.outputs.journal.first.keys()
-        self.watches_files = False
-        for path in sorted(created, reverse=True):
-            with contextlib.suppress(OSError):
-                discard_new(path)
-
     def _follow_ranks(self) -> None:
         self._report(RunEvent.REPLAY_ENDED)
         self.outputs.end_replay()
@@ -515,9 +504,8 @@ class ScriptRun:
             why = f"{QUIT_REASON}. The same command resumes the run"
         elif self._has_missed_state():
             why = (
-                "the script has ended before it reached the saved step. Its output may say why. If code at the start "
-                "of an epoch decides when to stop, move that code to the end of the epoch: on resume, it runs again "
-                f"with later weights. The state stays in {self.directory}: use --from-scratch to start again"
+                "the script has ended before it reached the saved step. Its output may say why. "
+                f"The state stays in {self.directory}: use --from-scratch to start again"
             )
         else:
             return 0

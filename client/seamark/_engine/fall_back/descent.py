@@ -34,7 +34,7 @@ from seamark._engine.fall_back.history import Found as FoundObstacle
 from seamark._engine.pacing import NEVER, Failures
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
-from seamark._protocol.messages import FELL_BACK, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, FELL_BACK, ResumeVerdict
 from seamark._state.known_losses import known_edits, listen_to_obstacles
 from seamark._state.loop_position import LoopPlace
 from seamark._state.schema import Metadata, metadata
@@ -68,6 +68,9 @@ class ScriptSide:
 
     def take_back_attempt(self) -> None:
         """Takes back what the steps of this attempt have done to the script's files."""
+
+    def confirm_attempt(self) -> None:
+        """Notes that the resume stands, so that `take_back_attempt` will not be called."""
 
     def leave_to_script(self) -> None:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
@@ -207,6 +210,7 @@ class Descent:
         Returns the function that gives the current value of ``Metadata.progress``.
         """
         history = self._history
+        self._step = step
         wants_anchors = any(each.rung is Rung.ANCHOR for each in history.obstacles) or Rung.SNAPSHOT in history.failed
         self._snapshots.anchors.is_needed = wants_anchors and Rung.ANCHOR not in history.failed
         if is_of_parent:
@@ -220,7 +224,7 @@ class Descent:
         self._began = began = time.monotonic() - seconds
         self._listen()
         if self.is_behind:
-            self.plan_snapshot(self.newest_step + 1)
+            self._plan_snapshot(self.newest_step + 1)
         return lambda: (origin, time.monotonic() - began)
 
     @property
@@ -252,7 +256,7 @@ class Descent:
     @property
     def is_provisional(self) -> bool:
         """Whether no state of this attempt may be saved yet, not even after SIGTERM."""
-        return not self._snapshots.holds.isdisjoint((BEHIND, UNJUDGED))
+        return self.is_behind or self.is_unjudged
 
     @property
     def is_behind(self) -> bool:
@@ -268,7 +272,7 @@ class Descent:
             self.end_hold()
         return self.newest_step + 1 if self.is_behind else NEVER
 
-    def plan_snapshot(self, step: int) -> None:
+    def _plan_snapshot(self, step: int) -> None:
         """Postpones the snapshot of the step that has failed to ``step``, the first that a hold does not prevent."""
         self._snapshots.failed_step = max(self._snapshots.failed_step, step)
 
@@ -276,7 +280,23 @@ class Descent:
         """Allows snapshots again."""
         self._snapshots.holds.discard(BEHIND)
 
-    # --- a resume that differs -----------------------------------------------------------------------------
+    # --- the verdict ---------------------------------------------------------------------------------------
+
+    def await_verdict(self, step: int) -> None:
+        """Saves no state until `confirm`, which is expected before ``step``."""
+        self._snapshots.holds.add(UNJUDGED)
+        if step > self._step + 1:
+            self._plan_snapshot(step)
+
+    def confirm(self) -> None:
+        """Notes that the run trains on after its verdict."""
+        self._snapshots.holds.discard(UNJUDGED)
+        self._script.confirm_attempt()
+
+    @property
+    def is_unjudged(self) -> bool:
+        """Whether the resume may still turn out to be wrong."""
+        return UNJUDGED in self._snapshots.holds
 
     @property
     def can_fall(self) -> bool:
@@ -310,6 +330,14 @@ class Descent:
             barrier()
         cause = f"the resumed run differs from step {verdict.differs_at} on"
         ending.stop(self._reason_to_stop(cause, facts), can_raise=can_raise)
+
+    def miss_position(self, cause: str) -> None:
+        """Falls, if that is possible, because the script has not come to its saved position. Any rank may call it."""
+        if self.can_fall:
+            text = f"the resumed run differs before step {self._step}: {cause}"
+            self.fall(
+                ResumeVerdict(self._step, DIFFERS, text, differs_at=self._step), is_together=False, can_raise=False
+            )
 
     def _restart(self, fall: ResumeVerdict, rung: Rung, *, is_together: bool, can_raise: bool) -> NoReturn:
         if rung is Rung.OWN_RESUME and self._own_checkpoint:

@@ -12,7 +12,6 @@ import time
 import weakref
 
 from seamark._base import urls
-from seamark._engine.fall_back.descent import UNJUDGED
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.chances import Circumstances
@@ -57,6 +56,7 @@ class ResumeChecker:
 
     def __init__(self, run: TrainingRun, state: TrackedState, saved: Metadata | None, *, is_last_saved: bool) -> None:
         self._run, self._snapshots, self._is_last_saved = run, run.snapshots, is_last_saved
+        self._descent = run.descent
         self._rank, self._ranks, self._resumed_from = own_rank(), world_size(), run.step
         self._source, directory = run.call.state_source, run.training.directory
         state.trace = run.descent.run_id
@@ -111,9 +111,7 @@ class ResumeChecker:
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
         self._verdict_step = max(gather(max(self._expected, default=run.step))) + 1
-        run.snapshots.holds.add(UNJUDGED)
-        if self._verdict_step > run.step + 1:
-            run.descent.plan_snapshot(self._verdict_step)
+        run.descent.await_verdict(self._verdict_step)
         if self._source == "disk":
             self._trace.note_checkpoint(run.step)
 
@@ -138,7 +136,7 @@ class ResumeChecker:
         verdict = decide(self._final_finding(), self._verdict_of, None)
         self._is_pending = False
         if self._must_fall(verdict):
-            self._run.descent.fall(verdict, is_together=True, can_raise=True)
+            self._descent.fall(verdict, is_together=True, can_raise=True)
         if self._rank == 0:
             self._report(verdict)
         self._trace.note_verdict(verdict)
@@ -147,7 +145,7 @@ class ResumeChecker:
             self._records = earlier | self._records
             self._first = {}
             self._expected = []
-            self._snapshots.holds.discard(UNJUDGED)
+            self._descent.confirm()
             self._store()
 
     def _final_finding(self) -> Finding:
@@ -161,7 +159,7 @@ class ResumeChecker:
     def _must_fall(self, verdict: ResumeVerdict) -> bool:
         # Ctrl-C may have cut a step short, and the user has asked for another batch size.
         is_explained = is_job_interrupted() or bool(RESIZING.sizes)
-        return verdict.outcome == DIFFERS and self._run.descent.can_fall and not is_explained
+        return verdict.outcome == DIFFERS and self._descent.can_fall and not is_explained
 
     def before_step(self, step: int) -> int:
         """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
@@ -268,7 +266,7 @@ class ResumeChecker:
 
     def _trusted(self) -> dict[int, StepRecord]:
         """Returns the records by which a later resume is judged. Those of a provisional resume may be wrong."""
-        return self._first if UNJUDGED in self._snapshots.holds else self._records
+        return self._first if self._descent.is_unjudged else self._records
 
     def end(self) -> None:
         """Ends the recording after the loop. If the verdict is still open, each rank judges for itself."""
@@ -291,11 +289,11 @@ class ResumeChecker:
         self._is_pending = False
         if self._must_fall(verdict):
             # The loop is being closed, and Python would ignore an exception.
-            self._run.descent.fall(verdict, is_together=False, can_raise=False)
+            self._descent.fall(verdict, is_together=False, can_raise=False)
         # If a failure has come before the first repeated step, the next resume gets the verdict.
         if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
             self._report(verdict)
-        self._snapshots.holds.discard(UNJUDGED)
+        self._descent.confirm()
 
     def hold_snapshot(self) -> None:
         """Takes no further snapshot, so that a failure repeats steps. Call it in the same step on all ranks."""

@@ -20,6 +20,7 @@ import click
 from msgspec.structs import replace
 
 from seamark._base.environment import VERIFY_SEED
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.terminal import can_redraw
@@ -87,6 +88,8 @@ class Runs:
         # A standby process would make the script's imports before the guard is in place.
         self._env["SEAMARK_SPARE_MEGABYTES"] = "0"
         self._env[VERIFY_SEED] = home.name
+        # The resume from a snapshot is what is being tested, so a difference must not be cured by a fall.
+        self._env[ACCEPT_DIFFERENCE.name] = "1"
         inductor = f"{tempfile.gettempdir()}/torchinductor_{_user()}"
         writable: list[str | Path] = [*plan.writable, home, run_directory()]
         for name, usual in {**CACHES, "TORCHINDUCTOR_CACHE_DIR": inductor}.items():
