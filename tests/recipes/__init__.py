@@ -9,5 +9,8 @@ the training, on the ``disks`` of ``sites``. ``uploads`` searches what is stored
 
 ``full_host`` draws a host with little memory or a slow disk, and ``probe`` has the script's side of its mocks.
 
+``failures`` plans where a script fails, ``records`` reads what it has done, and ``falls`` reads why a job has fallen
+back or stopped. ``habits`` draws state that is hard to save, and the ``changes`` that a user makes during a run.
+
 ``wide_data`` draws samplers, iterators and other sources of batches, and ``inputs`` writes the files that they read.
 """

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import shutil
 import sys
 import tempfile
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +17,7 @@ import click
 from recipes.choices import (
     CHOICES,
     COMPATIBLE_PAIRS,
+    IN_A_JOB,
     PLAIN,
     covering_seeds,
     described,
@@ -25,9 +28,12 @@ from recipes.choices import (
     pairs_in,
     recipe_of,
 )
+from recipes.falls import falls_in
 from recipes.full_host import full_host_of
+from recipes.habits import with_habits
 from recipes.hosts import can_have_names
 from recipes.in_use import in_use_of
+from recipes.records import terminal
 from recipes.rollbacks import summary
 from recipes.runners import started
 from recipes.script import script_of
@@ -79,7 +85,7 @@ def main(
       scripts/test-recipes.sh 50000 --count 100 --full-host  with little memory, a slow disk or a late peak
       scripts/test-recipes.sh 50000 --count 100 --wide-data  with own samplers, prefetchers, open files and so on
       scripts/test-recipes.sh 50000 --cover 400              nearly all compatible pairs of choices
-      scripts/test-recipes.sh 17 trainer=no rollback=short   the choices that the seed had in release 0.5.0
+      scripts/test-recipes.sh 50000 --count 9 change=rate    an edit between two jobs, which must be refused
       scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
       scripts/test-recipes.sh 1 2 3 --plain scaler=overflows failure=kill
 
@@ -108,6 +114,11 @@ def main(
     elif wide_data:
         chosen = {seed: wide_data_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
+    if not plain:
+        recipes = {seed: with_habits(recipe, seed, given) for seed, recipe in recipes.items()}
+    if without_daemons:
+        # Only the daemons copy a job's code.
+        recipes |= {seed: recipe | {"change": "no"} for seed, recipe in recipes.items() if recipe["change"] in IN_A_JOB}
     recipes = {seed: recipe for seed, recipe in recipes.items() if is_valid(recipe)}
     if not recipes:
         raise click.UsageError("these choices can't be combined: see the conflicts in tests/recipes/choices.py")
@@ -132,16 +143,22 @@ def main(
         ThreadPoolExecutor(jobs) as pool,
     ):
         results = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
-    verdicts, rollbacks, resumes = zip(*results, strict=True)
+    verdicts, rollbacks, resumes, rungs = zip(*results, strict=True)
     click.echo(summary(rollbacks))
     for outcome, count in Counter(outcome for each in resumes for outcome in each).most_common():
         click.echo(f"{count} resumes: {outcome}")
-    click.echo(", ".join(f"{kind}: {count}" for kind, count in Counter(each.kind for each in verdicts).most_common()))
+    click.echo(f"{rungs.count([])} scripts have had no fall; falls to {counted(itertools.chain(*rungs))}")
+    click.echo(f"passed: {counted(each.kind for each in verdicts if not each.is_failure)}")
+    click.echo(f"failed: {counted(each.kind for each in verdicts if each.is_failure)}")
     sys.exit(any(verdict.is_failure for verdict in verdicts))
 
 
+def counted(names):
+    return ", ".join(f"{name}: {count}" for name, count in Counter(names).most_common()) or "none"
+
+
 def check(runners, place, recipe, seed, reduces):
-    """Tries one seed, keeps the files of its last failure, and returns its verdict, rollbacks and resumes."""
+    """Tries one seed, keeps the files of its last failure, and returns its verdict, rollbacks, resumes and falls."""
 
     def attempt(recipe, kind=None):
         try:
@@ -153,14 +170,22 @@ def check(runners, place, recipe, seed, reduces):
             shutil.copytree(place / str(seed), KEPT / str(seed), symlinks=True)
         return verdict
 
+    began = time.monotonic()
     kind, detail = verdict = attempt(recipe)
+    seconds = time.monotonic() - began
+    rungs = [fall.rung for fall in falls_in(terminal(place / str(seed) / "job"))]
     rollbacks, resumes = measured_rollbacks(place / str(seed), recipe), checked_resumes(place / str(seed))
     if verdict.is_failure and reduces:
         recipe = reduced(recipe, lambda plainer: attempt(plainer, kind).kind == kind)
     repeated = f" ({'; '.join(map(str, rollbacks))})" if rollbacks else ""
-    lines = [f"{seed}: {kind}{repeated}", detail, described(recipe) if verdict.is_failure else ""]
+    falls = "".join(f", {rung}" for rung in rungs)
+    lines = [
+        f"{seed}: {kind} in {seconds:.0f} s{falls}{repeated}",
+        detail,
+        described(recipe) if verdict.is_failure else "",
+    ]
     click.echo("\n    ".join(filter(None, lines)))
-    return verdict, rollbacks, resumes
+    return verdict, rollbacks, resumes, rungs
 
 
 main(prog_name="scripts/test-recipes.sh")

@@ -163,17 +163,38 @@ _WIDE_DATA_OF_TRAINERS = WIDE_DATA | {
     "evaluation_data": ["no", "loader", "sampler", "augmented"],
     **{name: WIDE_DATA[name][:1] for name in ("reading", "iterator", "prefetch")},
 }
+IN_A_JOB = ["code_in_job", "config_in_job"]
+"""The changes that a user makes while a job runs."""
+BETWEEN_JOBS = ["comment", "more_epochs", "fresh_data", "grown_data", "rate", "seed", "code", "data", "variable"]
+_HABITS = {
+    "data_state": "no worker_cache worker_order relabelled resampled",
+    "side_data": "no cycled cycled_kept dunder_next bound_next queue process many_files utf_16 csv_rows",
+    "memory": "no replay_buffer frozendict t_strings function",
+    "top": "no pseudo_labels goal",
+    "change": " ".join(["no", *IN_A_JOB, *BETWEEN_JOBS]),
+}
+HABITS = {name: values.split() for name, values in _HABITS.items()}
+"""The choices that only habits.py draws."""
+_HABITS_OF_TRAINERS = HABITS | {
+    "data_state": ["no", "worker_cache", "worker_order", "relabelled"],
+    "side_data": ["no"],
+    "top": ["no"],
+    "change": [change for change in HABITS["change"] if change != "more_epochs"],
+}
 PACKAGES = {"parquet": "pyarrow", "hdf5": "h5py"}
 """What the writers of a format need beyond the extra ``dev``."""
 START_METHODS = ["fork", "forkserver"]
-"""How a loader starts its workers. The first is Python's default up to 3.13, and the second from 3.14 on."""
+"""How a loader starts its workers. The first is Python's default up to 3.13, and the second from 3.14 on.
+
+A fork server imports torch again for each start of each rank, so fewer seeds draw it.
+"""
 _OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"], "start_method": START_METHODS}
 _OF_ALL_TRAINERS |= OUTPUTS | IN_USE | FULL_HOST
 _OF_TABLES = {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
 }
-CHOICES = _OF_ALL_TRAINERS | _OF_TABLES | WIDE_DATA
+CHOICES = _OF_ALL_TRAINERS | _OF_TABLES | WIDE_DATA | HABITS
 """The first value of each choice is the plainest."""
 PLAIN = {name: values[0] for name, values in CHOICES.items()}
 
@@ -222,6 +243,19 @@ _CONFLICTS = {
     "evaluation_data": "evaluation=no",
     # torch can't send a dataset that has a torch.Generator to a worker.
     "start_method=forkserver": "randomness=torch",
+    "data_state": "data source",
+    "data_state=worker_cache": "workers=no workers=yes",
+    "data_state=worker_order": "workers=no workers=yes",
+    "trainer=transformers": "data_state=relabelled",
+    # changes.py knows only one working directory.
+    "change": " ".join(["failure=no", "machines", *IN_USE]),
+    **{f"change={change}": "failure=sigterm second_failure=sigterm" for change in IN_A_JOB},
+    **{f"change={change}": "second_failure=no second_failure=kill second_failure=exception" for change in BETWEEN_JOBS},
+    # A job does not copy installed packages.
+    "place=package": "change=code_in_job",
+    # The first stage would have ended with the earlier number of epochs.
+    "stages=in_turn": "change=more_epochs",
+    "stages=in_a_loop": "change=more_epochs",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -242,6 +276,8 @@ CONFLICTS = {
 def _is_known(trainer: str, name: str, value: str) -> bool:
     if name in WIDE_DATA:
         return trainer == "no" or value in _WIDE_DATA_OF_TRAINERS[name]
+    if name in HABITS:
+        return trainer == "no" or value in _HABITS_OF_TRAINERS[name]
     return name in _OF_ALL_TRAINERS or value in TABLES[trainer].get(name, [PLAIN[name]])
 
 
@@ -261,7 +297,7 @@ def recipe_of(seed: int, **given: str) -> Recipe:
     wants_long, failure = chance.random() < LONG_SHARE, chance.choice(["kill", "exception"])
     fitting = (each for each in trainers if all(_is_known(each, *choice) for choice in given.items()))
     recipe = _drawn(seed, given.get("trainer") or next(fitting, "no"))
-    start_method = random.Random(f"{seed} start method").choice(START_METHODS)
+    start_method = random.Random(f"{seed} start method").choices(START_METHODS, [3, 1])[0]
     if (recipe | given)["workers"] != "no" and is_valid(recipe | given | {"start_method": start_method}):
         recipe["start_method"] = start_method
     long = recipe | {"rollback": "long", "snapshots": "rare", "failure": failure} | given
@@ -295,6 +331,10 @@ def has_wide_data(recipe: Recipe) -> bool:
     return any(recipe[name] != PLAIN[name] for name in WIDE_DATA)
 
 
+def has_habits(recipe: Recipe) -> bool:
+    return any(recipe[name] != PLAIN[name] for name in HABITS)
+
+
 def packages_for(recipe: Recipe) -> set[str]:
     return {package for kind, package in PACKAGES.items() if any(kind in writer for writer in writers_in(recipe))}
 
@@ -312,8 +352,12 @@ def described(recipe: Recipe) -> str:
     return " ".join(f"{name}={value}" for name, value in recipe.items() if value != PLAIN[name])
 
 
+def from_description(text: str) -> Recipe:
+    return PLAIN | dict(word.split("=") for word in text.split())
+
+
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    left_out = {"second_optimizer", "start_method", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA}
+    left_out = {"second_optimizer", "start_method", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA, *HABITS}
     chosen = [each for each in chosen if each[0] not in left_out]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 

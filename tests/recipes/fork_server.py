@@ -8,6 +8,7 @@ import atexit
 import contextlib
 import gc
 import importlib
+import itertools
 import json
 import logging
 import os
@@ -31,7 +32,8 @@ with warnings.catch_warnings():
     for module in sys.argv[2].split(","):
         importlib.import_module(module)
 
-PREEMPTED, ABORTED, VANISHED, RESTARTS = 143, 130, 137, 3
+STOPPED, FALLEN, TIMED_OUT, ABORTED, VANISHED, PREEMPTED = 3, 119, 124, 130, 137, 143
+RESTARTS = 3
 
 
 def fork(function, *arguments):
@@ -95,7 +97,7 @@ def run_ranks(ranks, resumes, timeout):
     signal_all(os.killpg, signal.SIGKILL)
     for _ in range(ranks - len(codes)):
         os.wait()
-    code = next(filter(None, codes), 0 if len(codes) == ranks else ABORTED)
+    code = next(filter(None, codes), 0 if len(codes) == ranks else TIMED_OUT)
     return PREEMPTED if is_stopped and code else code
 
 
@@ -107,13 +109,16 @@ def run_job(ranks, timeout):
     from seamark._worker.host.host_memory import MEMFD_NAME, host_memory
 
     os.environ.update({AUTO_RESUME: str(os.getpid()), MEMORY_FD: str(memfd_create(MEMFD_NAME))})
-    for restarts in range(1 + RESTARTS):
-        os.environ[GENERATION] = str(restarts)
-        if (code := run_ranks(ranks, True, timeout)) in (0, PREEMPTED, ABORTED, VANISHED):
+    failures = 0
+    for generation in itertools.count():
+        os.environ[GENERATION] = str(generation)
+        code = run_ranks(ranks, True, timeout)
+        failures += code != FALLEN
+        if code in (0, PREEMPTED, ABORTED, VANISHED, TIMED_OUT) or failures > RESTARTS:
             break
     if code not in (0, VANISHED):
         save_all(host_memory(), ranks_have_ended=True)
-    return code
+    return STOPPED if code == ABORTED else code
 
 
 def become_host(setup):

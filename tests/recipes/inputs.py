@@ -1,4 +1,4 @@
-"""Writes the files that the sources in templates/data.py.jinja read."""
+"""Writes the files that the sources in templates/data.py.jinja and habits.py.jinja read."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ LINE_LENGTH = 8 * NUMBERS_IN_BATCH
 CORPUS_LINES = 200
 """More than any script takes from a file that it keeps open, and several times the size of the file's buffer."""
 SHARD_BATCHES = 22
+SIDE_LINES = 2000
+"""More than any script has steps or rows, and larger than a file's buffer."""
 
 
 def epoch_length(recipe: Recipe) -> int:
@@ -30,6 +32,7 @@ def write_inputs(directory: Path, recipe: Recipe) -> None:
     def text(lines: int) -> str:
         return "".join(" ".join(f"{number:+.4f}" for number in batch()) + "\n" for _ in range(lines))
 
+    _write_inputs_of_habits(directory, recipe)
     for number in range(3):
         if "file" in recipe["source"]:
             (directory / f"corpus-{number}.txt").write_text(text(CORPUS_LINES))
@@ -37,3 +40,19 @@ def write_inputs(directory: Path, recipe: Recipe) -> None:
         elif "memmap" in recipe["source"]:
             batches = (array.array("f", batch()).tobytes() for _ in range(SHARD_BATCHES))
             (directory / f"shard-{number}.bin").write_bytes(b"".join(batches))
+
+
+def _write_inputs_of_habits(directory: Path, recipe: Recipe) -> None:
+    numbers = [f"{number % 17 / 17:.3f}\n" for number in range(SIDE_LINES)]
+    if recipe["side_data"] == "many_files":
+        (directory / "sensors").mkdir()
+        for number in range(300):
+            (directory / f"sensors/{number}.txt").write_text("".join(numbers[number : number + 100]))
+    elif recipe["side_data"] == "utf_16":
+        (directory / "side.txt").write_text("".join(numbers), encoding="utf-16", newline="\r\n")
+    elif recipe["side_data"] == "csv_rows":
+        (directory / "side.csv").write_text("".join(["value\n", *numbers]), newline="\r")
+    if recipe["change"] == "config_in_job":
+        (directory / "config.json").write_text('{"gain": 1.0}\n')
+    elif recipe["change"].endswith("data"):
+        (directory / "scales.txt").write_text("1.00\n" * SIDE_LINES)

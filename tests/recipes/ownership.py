@@ -8,7 +8,7 @@ from pathlib import Path
 
 from recipes import made_up_secrets
 from recipes.others import REMARKS
-from recipes.trees import DATES, is_named
+from recipes.trees import DATES
 
 NAMES = r": (.+?)(?:,? and \d+ more)?(?:\. .*|\.)?$"
 UNSEEN = re.compile(f"these files have changed, but are not stored, because the job was not seen to write them{NAMES}")
@@ -37,7 +37,8 @@ class Ownership:
         """The tree without the files of others, and without the further versions that a note names."""
         # The terminal shortens a long list, which seamark why shows in full.
         is_shortened = any(VERSION.search(note) and note.endswith(" more") for note in notes)
-        versions = {path for path in tree if self._is_allowed_version(path) and (is_shortened or is_named(path, notes))}
+        said = DATES.sub("TIME", " ".join(notes))
+        versions = {path for path in tree if self._is_allowed_version(path) and (is_shortened or path in said)}
         return {
             path: content
             for path, content in tree.items()
@@ -60,7 +61,7 @@ class Ownership:
 
 
 def is_about_ownership(note: str) -> bool:
-    """Whether a note is of a kind that never excuses a differing file, whatever it names."""
+    """Whether a note is about files that are not stored, or about their further versions."""
     return any(pattern.search(note) for pattern in (UNSEEN, OF_SETUP, SECRET, VERSION))
 
 

@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import gc
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -27,6 +28,7 @@ LARGE = 256 << 10
 SNAPSHOT_UPDATES, SNAPSHOT_SECONDS = 10, 2.0
 """A process that has trained for so many updates and so long has had the time to take a snapshot."""
 CGROUP = Path("/sys/fs/cgroup")
+SLOW_IMPORTS = ("torch", "lightning.pytorch", "transformers.trainer")
 _update_times = []
 
 
@@ -236,6 +238,8 @@ def begin():
     if (seed := RECORDS / f"given-seed-{RANK}").exists():
         torch.manual_seed(int(seed.read_text()))
     _append("seeds", f"{torch.initial_seed()}\n")
+    # Otherwise each worker of a script in a package would import these again, which takes seconds.
+    multiprocessing.set_forkserver_preload(["__main__", *(name for name in SLOW_IMPORTS if name in sys.modules)])
     register_optimizer_step_post_hook(_after_update)
     if (RECORDS / "disk-rate").exists() or (RECORDS / "kills-write").exists():
         _mock_disk()

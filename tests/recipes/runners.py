@@ -24,7 +24,7 @@ from support.standalone import Run, wait_for
 from support.suite import suite
 
 TIMEOUT = 240
-PREEMPTED, VANISHED = 143, 137
+STOPPED, PREEMPTED, VANISHED = 3, 143, 137
 PREFIXES = {
     "cpu": ("env", "CUDA_VISIBLE_DEVICES="),
     "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
@@ -37,8 +37,16 @@ def ranks_of(recipe: Recipe) -> int:
     return 1 if recipe["parallelism"] == "no" else 2
 
 
-def _secrets_of(recipe: Recipe) -> dict[str, str]:
-    return made_up_secrets.VARIABLES if recipe["setup_secret"] != "no" or recipe["output_secret"] != "no" else {}
+def set_variables(home: Path, variables: dict[str, str]) -> None:
+    """Sets the user's own variables for the next starts of the script in this home."""
+    (home / "records/variables").write_text(json.dumps(variables))
+
+
+def _variables_of_user(home: Path, recipe: Recipe) -> dict[str, str]:
+    path = home / "records/variables"
+    variables = json.loads(path.read_text()) if path.exists() else {}
+    has_secrets = recipe["setup_secret"] != "no" or recipe["output_secret"] != "no"
+    return variables | made_up_secrets.VARIABLES if has_secrets else variables
 
 
 def _attend(runs: Sequence[Run], records: Path) -> int:
@@ -73,7 +81,7 @@ class Runners:
         self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
 
     def run_plainly(self, home: Path, recipe: Recipe) -> int:
-        return self._fork(recipe, Host(home / "work", {}), {}, resumes=False)
+        return self._fork(home, recipe, Host(home / "work", {}), {}, resumes=False)
 
     def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
         """With ``checkpoint_dir`` or in a container, the job has daemons of its own."""
@@ -83,7 +91,7 @@ class Runners:
                     return self._submit(home, recipe, checkpoint_dir, equipped)
                 (host,) = equipped
                 variables = {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}
-                return self._fork(recipe, host, variables, resumes=True)
+                return self._fork(home, recipe, host, variables, resumes=True)
         finally:
             for request in ("sigterm", "vanish", "had-snapshot"):
                 (home / "records" / request).unlink(missing_ok=True)
@@ -105,7 +113,7 @@ class Runners:
             for number, host in enumerate(hosts):
                 prefix = (*host.prefix, *self._prefixes[recipe["device"]])
                 prefix += ("env", "--chdir", str(host.work), f"PYTHONPATH={path}")
-                env = usual | _secrets_of(recipe) | host.variables
+                env = usual | _variables_of_user(home, recipe) | host.variables
                 run = Run(home / f"host-{number}", *options, env=env, prefix=prefix, **more)
                 runs.append(stack.enter_context(closing(run)))
             try:
@@ -113,11 +121,11 @@ class Runners:
             finally:
                 terminal.writelines(run.text() for run in runs)
 
-    def _fork(self, recipe: Recipe, host: Host, variables: dict[str, str], *, resumes: bool) -> int:
+    def _fork(self, home: Path, recipe: Recipe, host: Host, variables: dict[str, str], *, resumes: bool) -> int:
         assert not host.container, "a job without daemons can't run in a container"
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
             connection.connect(self._fork_server(recipe["device"], recipe["trainer"]))
-            variables = variables | _secrets_of(recipe) | host.variables
+            variables = variables | _variables_of_user(home, recipe) | host.variables
             order = [str(host.work), ranks_of(recipe), resumes, TIMEOUT, variables, host.setup]
             print(json.dumps(order), file=stream, flush=True)
             return int(stream.readline())

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import jinja2
 
-from recipes.choices import SCHEDULERS, Recipe, has_wide_data, is_full_host
+from recipes.choices import SCHEDULERS, Recipe, has_habits, has_wide_data, is_full_host
 from recipes.inputs import LINE_LENGTH, epoch_length
 from recipes.made_up_secrets import PEM_BODY
 
@@ -20,7 +20,8 @@ TEMPLATES = jinja2.Environment(
     undefined=jinja2.StrictUndefined,
 )
 _OF_LOADERS = {"Mixer", "Buckets", "Augmented", "RandomRows", "FileRows", "MappedRows", "parse", "open_shard"}
-WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"} | _OF_LOADERS
+_OF_HABITS = {"Changing", "Noisy", "explore", "produce"}
+WITHOUT_FAILURES = {"Net", "Stream", "Meter", "Masking", "Stateful", "save_slowly"} | _OF_LOADERS | _OF_HABITS
 """This code may be compiled, run in a thread or in a loader's worker, or be called for a snapshot."""
 PROGRAM = "# The program begins here.\n"
 """The line of each template after which the main guard comes."""
@@ -38,7 +39,8 @@ def script_of(recipe: Recipe) -> str:
     if recipe["rollback"] == "long":
         arguments = arguments.replace("total_steps=150", "total_steps=300")
     template = TEMPLATES.get_template(f"{values['trainer'] or 'loop'}.py.jinja")
-    values |= {"is_wide": has_wide_data(recipe), "epoch_length": epoch_length(recipe), "line_length": LINE_LENGTH}
+    is_wide = has_wide_data(recipe) or has_habits(recipe)
+    values |= {"is_wide": is_wide, "epoch_length": epoch_length(recipe), "line_length": LINE_LENGTH}
     text = template.render(values, scheduler_arguments=arguments, pem_body=PEM_BODY, is_large=is_full_host(recipe))
     text = text.replace("$", "self." if recipe["structure"] == "class" else "")
     definitions, program = text.split(PROGRAM)
@@ -59,7 +61,9 @@ def launcher_of(recipe: Recipe) -> str:
 
 def statements(script: str) -> dict[int, str]:
     """By its number, each line before which a failure can come."""
-    tops = [top for top in ast.parse(script).body if getattr(top, "name", "") not in WITHOUT_FAILURES]
+    # A worker from a fork server runs the constants too.
+    tops = [top for top in ast.parse(script).body if isinstance(top, ast.FunctionDef | ast.ClassDef | ast.If)]
+    tops = [top for top in tops if getattr(top, "name", "") not in WITHOUT_FAILURES]
     found = (node for top in tops for node in ast.walk(top) if isinstance(node, ast.stmt))
     lines, left_out = script.splitlines(), ast.Import | ast.ImportFrom | ast.FunctionDef | ast.ClassDef
     texts = {node.lineno: lines[node.lineno - 1].strip() for node in found if not isinstance(node, left_out)}

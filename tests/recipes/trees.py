@@ -1,4 +1,4 @@
-"""Reads the files that a run has left by their content, and finds those that differ without a note."""
+"""Reads the files that a run has left by their content, and finds those that differ."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import json
 import re
 import sqlite3
 import zipfile
-from collections.abc import Collection
 from pathlib import Path
 
 import torch
@@ -70,32 +69,6 @@ def _content(path: Path) -> object:
     return path.read_bytes().split(b"\n")
 
 
-def is_named(path: str, notes: Collection[str]) -> bool:
-    """Whether a note has this path, that of one of TensorBoard's files in it, or that of a rotated copy's log.
-
-    The note about a thread's unfinished file also says that its next action, the rename, is missing.
-    """
-    unfinished = [note for note in notes if "a thread of the script was writing" in note]
-    if path.endswith(".pt") and is_named(path.replace(".pt", ".tmp"), unfinished):
-        return True
-    path = re.sub(r"(\.log)\.\d+$", r"\1", path)
-    # The note that several ranks share has a star for the rank.
-    name = re.sub(r"\d+", lambda number: rf"(?:{number[0]}|\*)", re.escape(path))
-    pattern = rf"(?<![\w.-]){name}(/events\.out\.tfevents|/?(?![\w/-]|\.\w))"
-    return any(re.search(pattern, DATES.sub("TIME", note)) for note in notes)
-
-
-def unnamed(wanted: dict[str, object], found: dict[str, object], notes: Collection[str]) -> list[str]:
-    """The paths that differ, are missing or are extra, and that no note names.
-
-    The name of a directory that only one tree has stands for all in it, and so do the names of all in it.
-    """
-    one_sided = wanted.keys() ^ found.keys()
-    differing = [path for path in wanted | found if wanted.get(path) != found.get(path)]
-    parents = {path: one_sided.intersection(map(str, Path(path).parents)) for path in differing}
-    return [
-        path
-        for path in differing
-        if not any(is_named(each, notes) for each in (path, *parents[path]))
-        and not any(path in above for above in parents.values())
-    ]
+def differing(wanted: dict[str, object], found: dict[str, object]) -> list[str]:
+    """The keys whose values differ, are missing or are extra."""
+    return [key for key in wanted | found if wanted.get(key) != found.get(key)]

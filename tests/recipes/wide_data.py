@@ -21,7 +21,8 @@ def wide_data_of(seed: int, **given: str) -> Recipe:
     """The seed's whole recipe with its choices of data, overridden by the given ones, for `recipe_of`."""
     chance = random.Random(f"{seed} wide data")
     recipe = recipe_of(seed, **given) | {"compares_batches": "yes"}
-    recipe |= _needs(recipe) | given
+    if recipe["failure"] == "no":
+        recipe["failure"] = given.get("failure", "kill")
     # The start method must not change the other choices, so it yields to them.
     start_method = recipe["start_method"]
     recipe["start_method"] = PLAIN["start_method"]
@@ -34,14 +35,6 @@ def wide_data_of(seed: int, **given: str) -> Recipe:
         recipe = next(filter(is_valid, candidates), recipe)
     with_start_method = recipe | {"start_method": start_method}
     return with_start_method if is_valid(with_start_method) else recipe
-
-
-def _needs(recipe: Recipe) -> Recipe:
-    """A failure, and no evaluation at an epoch's start, whose documented limit would excuse other batches."""
-    needs = {"failure": "kill"} if recipe["failure"] == "no" else {}
-    if recipe["evaluation"] == "start":
-        needs["evaluation"] = "end"
-    return needs
 
 
 def _displaced(recipe: Recipe) -> Recipe:

@@ -3,6 +3,7 @@
 import pytest
 
 from recipes.choices import outputs_of, recipe_of
+from recipes.failures import KEPT, kept_plan
 from recipes.full_host import full_host_of
 from recipes.in_use import in_use_of
 from recipes.runners import started
@@ -17,7 +18,7 @@ SEEDS = {
     "the database of a module that is run from a package is taken back": 921022,
     "a Trainer in a dated folder keeps its best checkpoint": 847020,
     "two Trainers in a dated folder keep their states where a later job looks": 847028,
-    "a rotated log that has grown to its earlier size again is named": 961002,
+    "a rotated log that has grown to its earlier size again is taken back": 961002,
 }
 IN_USE = {
     "a file of the user's in the output folder keeps its name": 101,
@@ -68,3 +69,15 @@ def test_a_seed_on_a_full_host(without_daemons, tmp_path, case):
 def test_a_seed_whose_workers_come_from_a_fork_server(without_daemons, tmp_path, seed):
     choices = wide_data_of(seed, device="cpu", compile="no", start_method="forkserver")
     assert try_recipe(without_daemons, tmp_path, recipe_of(seed, **choices), seed) == Verdict()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with started(tmp_path_factory.mktemp("c")) as runners:
+        yield runners
+
+
+@pytest.mark.parametrize("seed", sorted(int(path.stem) for path in KEPT.iterdir()))
+def test_a_kept_script(cluster, tmp_path, seed):
+    recipe, plan = kept_plan(seed)
+    assert try_recipe(cluster, tmp_path, recipe, seed, plan) == Verdict()

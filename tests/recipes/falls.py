@@ -1,0 +1,53 @@
+"""Reads the falls and stops of a trial from its terminal, and knows which causes a recipe gives for them."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from recipes import machines
+from recipes.choices import Recipe, writers_in
+
+RUNGS = {"the start of the epoch": "anchor", "a replay": "replay", "the script's own checkpoint": "own resume"}
+"""The rungs that a run can fall to, by the terminal's words for them."""
+_ITERATORS = r"generator|iterator|cycle|\bside\b"
+OBSTACLES = {
+    ("side_data", "cycled"): _ITERATORS,
+    ("side_data", "cycled_kept"): _ITERATORS,
+    ("side_data", "dunder_next"): _ITERATORS,
+    ("side_data", "bound_next"): _ITERATORS,
+    ("side_data", "queue"): r"thread|queue",
+    ("side_data", "process"): r"process|child|queue",
+    ("memory", "t_strings"): r"\bmemory\b|Template",
+    ("memory", "function"): r"\bmemory\b",
+}
+"""The choices whose state no snapshot has to hold, and what a message about each has to name."""
+
+
+class Fall(NamedTuple):
+    rung: str
+    message: str
+
+
+def obstacles_of(recipe: Recipe) -> list[str]:
+    """A pattern for each true cause of a fall or a stop that the recipe has."""
+    found = [pattern for (name, value), pattern in OBSTACLES.items() if recipe[name] == value]
+    is_kept = recipe["source"].endswith("generator") or recipe["iterator"] == "kept"
+    if recipe["prefetch"] != "no" and is_kept:
+        found.append(_ITERATORS)
+    if writers_in(recipe):
+        found.append(r"thread|file|stream")
+    if recipe["checkpoints"] == "resumed" and machines.vanishes(recipe):
+        found.append(r"checkpoint")
+    return found
+
+
+def falls_in(text: str) -> list[Fall]:
+    found = re.finditer(f"the run falls back to ({'|'.join(RUNGS)}).*", text)
+    return [Fall(RUNGS[each[1]], each[0]) for each in found]
+
+
+def reason_in(text: str) -> str:
+    """Why the last job in the text has stopped, without the advice that follows."""
+    reasons = re.findall(r"^(.*)\. The state (?:of step \d+ )?is kept", text, flags=re.MULTILINE)
+    return reasons[-1] if reasons else text.strip().rpartition("\n")[2]
